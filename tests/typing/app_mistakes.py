@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import assert_type
 
 from rewind import NOW, Event, Match, Store
-from rewind.app import Codec, Commands, Memory, Projection, Reactor, Timer, Timers
+from rewind.app import Codec, Commands, Memory, Projection, Reactor, Timer, Timers, settle
 
 
 @dataclass
@@ -55,6 +55,12 @@ def mistakes(store: Store) -> None:
         reactor.catch_up(timeout=5)
         assert_type(reactor.error, Exception | None)
 
+    repairing = Codec(Placed | Paid, repair={Paid: lambda data: Paid(round(data["cents"])), "Placed": lambda _: None})
+    assert_type(Commands(store, repairing, int, evolve).execute("s", lambda _: []).events, tuple[Placed | Paid, ...])
+    assert_type(repairing.check(store.read_all()).unread[0].key, str)
+    settle(reactor, Timers(orders, {}, prefix=""))
+
+    settle([reactor])  # type: ignore[arg-type]
     codec.encode(Foreign())  # type: ignore[arg-type]
     orders.execute("s", lambda _: [Foreign()])  # type: ignore[list-item]
     orders.execute_query(Match(), "s", lambda _: [Timer.keep()])  # type: ignore[list-item]

@@ -21,7 +21,7 @@ from rewind.app.timers.timer_worker import TimerWorker
 from rewind.engine.cancellation import in_own_task
 from rewind.errors import InvalidArgument
 
-ROUNDS_MAX = 50  # A process has a handful of steps, and each round takes a reactor some tens of milliseconds.
+ROUNDS_MAX = 50  # A process has a handful of steps, and each round takes a reactor about a tenth of a second.
 EVENTS_MAX = 10_000  # A chain that branches adds so many long before it reaches the limit of rounds.
 TOGETHER_US = 1_000_000  # Timers that are so close would race with each other's reactions in real time too.
 STALL_S = 30.0  # the default of `Reactor.catch_up`

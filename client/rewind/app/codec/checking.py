@@ -13,6 +13,7 @@ from rewind.app.codec.probing import REMOVED, Probe, parse, parts_of
 from rewind.events import Event
 
 FINDINGS_MAX = 1000  # of each kind; if keys are data after all, there may be one for each event
+KEYS_MAX = 1000  # of one object; each takes two reads of the whole event, and no class has so many fields
 FORMS_MAX = 10_000  # The results for so many different objects are remembered, which take a few megabytes.
 _OTHER_VALUE = "\0other"
 
@@ -86,7 +87,7 @@ class UnreadKeys:
             form = (event.type, prefix, *record, *(repr(record.get(key)) for key in tag_keys))
             if (keys := self._by_form.get(form)) is None:
                 probe = probe or Probe(lambda data: dict(parts_of(read(data))), parsed)
-                keys = [key for key in list(record) if _is_unread(probe, record, key)]
+                keys = [key for key in list(record)[:KEYS_MAX] if _is_unread(probe, record, key)]
                 if len(self._by_form) < FORMS_MAX:
                     self._by_form[form] = keys
             found.update(prefix + key for key in keys)
@@ -99,6 +100,8 @@ def _is_unread(probe: Probe, record: dict[str, Any], key: str) -> bool:
 
 def _records(parsed: Any, layouts: list[Layout], prefix: str) -> Iterator[tuple[str, dict[str, Any], Collection[str]]]:
     """Yield the objects in parsed JSON whose keys are no data, each with its path and the keys that tell its class."""
+    if prefix and not any(layout.is_record or layout.values for layout in layouts):
+        return
     if isinstance(parsed, list):
         for item in parsed:
             yield from _records(item, layouts, prefix)
@@ -106,7 +109,7 @@ def _records(parsed: Any, layouts: list[Layout], prefix: str) -> Iterator[tuple[
         if values := [slot.layout for layout in layouts for slot in layout.values]:
             for value in list(parsed.values()):
                 yield from _records(value, values, f"{prefix}*.")
-        elif not prefix or any(layout.is_record for layout in layouts):
+        else:
             yield prefix, parsed, [key for layout in layouts for key in layout.tag_keys]
             for key, value in list(parsed.items()):
                 if isinstance(value, dict | list):

@@ -51,10 +51,10 @@ class Ownership:
                 self.owners[name] = sorted(own)
         self.types = {*personal.naming, *self.owners}
         self._ids: dict[str, dict[str, set[object]]] = {}
-        keys = [f'"{key}"' for own in self._keys.values() for key in own]
+        # An escape may spell anything.
+        self._key_texts = [b"\\u", *(f'"{key}"'.encode() for own in self._keys.values() for key in own)]
         ids = [each.removeprefix(f"{label}:") for each in persons for label in personal.labels.values()]
-        self._has_key = _search_for(keys, "\\u")  # An escape may spell anything.
-        self._has_id = _search_for(ids, "\\")
+        self._has_id = _search_for([*ids, "\\"])
         self._has_tag = _search_for(persons)
 
     def candidates_in(self, name: str, events: list[Event]) -> Iterator[Event]:
@@ -69,6 +69,9 @@ class Ownership:
                 yield from (event for event in events if has_key(event.data) and self._has_id(event.data))
             if has_tag(b"".join(filter(None, map(_METADATA, events)))):
                 yield from (event for event in events if has_tag(event.packed_metadata or b""))
+
+    def _has_key(self, data: bytes) -> bool:
+        return any(text in data for text in self._key_texts)
 
     def _ids_of(self, name: str, owner: str) -> set[object]:
         """Return the plain values of an owner that call for a closer look: the persons' IDs, and its defaults."""
@@ -165,5 +168,5 @@ class Ownership:
         return named
 
 
-def _search_for(texts: Iterable[str], *more: str) -> Callable[[bytes], object]:
-    return re.compile(b"|".join(re.escape(each.encode(errors="replace")) for each in (*texts, *more))).search
+def _search_for(texts: Iterable[str]) -> Callable[[bytes], object]:
+    return re.compile(b"|".join(re.escape(each.encode(errors="replace")) for each in texts)).search

@@ -68,6 +68,13 @@ class Sent:
     address: str | None = None
 
 
+@dataclass
+class Linked:
+    customer: int = 0
+    name: str | None = None
+    after: "Linked | None" = None
+
+
 def forget(store, codec, person="customer:7", **options):
     return Commands(store, codec, tuple, lambda state, _: state).forget(person, **options)
 
@@ -128,6 +135,13 @@ def test_a_key_of_a_typed_dict_may_still_be_named_as_it_is_stored(store):
     write(store, "Moved", {"customer": 7, "home": {"streetName": "Elm"}})
 
     assert forget(store, codec)["a"].matched == {"home.streetName": 1}
+
+
+def test_a_path_may_pass_a_class_that_contains_itself(store):
+    codec = codec_of(Linked, "after.after.after.name")
+    store.append("a", codec.encode(Linked(7, after=Linked(after=Linked(after=Linked(name="Ada"))))))
+
+    assert forget(store, codec)["a"].matched == {"after.after.after.name": 1}
 
 
 def test_the_limit_counts_declared_fields_and_those_of_one_event(store):

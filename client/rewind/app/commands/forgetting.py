@@ -22,7 +22,7 @@ from rewind.arguments import bounded, check_flag, check_prefix, check_stream
 from rewind.calls.erasing_fields import try_removal
 from rewind.errors import InvalidArgument, Unavailable
 from rewind.events import ErasedFields, Event
-from rewind_cluster.deletion.fields import FIELDS_MAX, ID_FIELD, METADATA_PREFIX
+from rewind_cluster.deletion.fields import FIELDS_MAX, ID_FIELD, METADATA_PREFIX, is_in_data
 from rewind_cluster.deletion.requests import ERASED_VERSIONS_MAX
 from rewind_cluster.names import TYPES_MAX
 
@@ -157,7 +157,8 @@ class Forgetting:
         if not theirs:
             return ()
         owners = self._personal.owners.get(event.type, {})
-        removal = try_removal(event, [field for field, owner in owners.items() if owner in theirs])
+        wanted = [field for field, owner in owners.items() if owner in theirs and _may_have(event.data, field)]
+        removal = try_removal(event, wanted)
         if removal.problem:
             raise _refusal(event, f"{removal.problem}, so its fields cannot be erased: erase all of it")
         fields = tuple(sorted(removal.matched))
@@ -230,6 +231,12 @@ class Forgetting:
                 if result.tombstone:
                     earlier = Counter(self._results[stream].matched if stream in self._results else ())
                     self._results[stream] = ErasedFields(dict(earlier + Counter(result.matched)), result.tombstone)
+
+
+def _may_have(data: bytes, field: str) -> bool:
+    """Return False if plain JSON lacks a field's last key. That spares the last round the slow parser of erasures."""
+    key = field.rpartition(".")[2].encode()
+    return key in data or b"\\" in data or not data.startswith(b'{"') or not is_in_data(field)
 
 
 def _weight(events: list[Event]) -> int:

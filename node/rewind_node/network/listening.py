@@ -25,7 +25,8 @@ def listen(flag: str, address: str, queue_max: int = QUEUE_MAX) -> socket.socket
     try:
         listening = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
         try:
-            listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if os.name != "nt":  # On Windows, this option would let two nodes listen on one port.
+                listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if listening.family == socket.AF_INET6:
                 listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
             listening.bind((host.strip("[]"), int(port)))

@@ -23,7 +23,8 @@ class Poller:
     """The sockets that a node polls. All operations on them must go through here, or a signal can be missed."""
 
     def __init__(self) -> None:
-        self._poll = select.poll()
+        # Windows has no `poll`. ZeroMQ's poller has the same methods, and takes descriptors too.
+        self._poll: Any = select.poll() if hasattr(select, "poll") else zmq.Poller()
         self._sockets: dict[int, zmq.Socket[bytes]] = {}  # The sockets by descriptor.
         # These may have messages that their descriptor will not signal.
         self._to_recheck: set[zmq.Socket[bytes]] = set()
@@ -31,7 +32,7 @@ class Poller:
     def watch(self, socket: "zmq.Socket[bytes]") -> None:
         """Add a socket to those that `poll` waits for."""
         descriptor = socket.fileno()
-        self._poll.register(descriptor, select.POLLIN)
+        self._poll.register(descriptor, zmq.POLLIN)
         self._sockets[descriptor] = socket
         self._to_recheck.add(socket)
 

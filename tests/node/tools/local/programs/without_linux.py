@@ -20,6 +20,7 @@ NOT_ON_MACOS = {
 }
 NOT_ON_WINDOWS = {
     "os": "O_DIRECTORY O_NONBLOCK fork geteuid getloadavg getuid killpg pread pwrite register_at_fork statvfs sysconf",
+    "select": "POLLIN poll",
     "signal": "SIGALRM SIGBUS SIGCONT SIGHUP SIGKILL SIGPIPE SIGUSR1 pthread_sigmask",
     "socket": "MSG_DONTWAIT",
     "time": "CLOCK_MONOTONIC clock_gettime clock_gettime_ns",

@@ -11,8 +11,6 @@ from typing import Any
 
 from rewind_cluster.util.log_writer import LogWriter, stream_to
 
-__all__ = ["lines_lost", "standard_error_taken_over", "stream_to", "wrap_plain_lines"]
-
 STANDARD_DESCRIPTORS = 3
 
 

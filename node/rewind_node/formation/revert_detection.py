@@ -107,14 +107,16 @@ class RevertDetector:
             StoredCommit(partition, replica.raft.replica, replica.durable_commit)
             for partition, replica in state.replicas.items()
         )
-        logs = self._current_logs()
-        if logs.items() <= self._logs.items():
+        if not self._has_uncounted_writes():
             return False
-        self._logs |= logs
+        self._logs |= self._current_logs()
         self._has_counted = True
         time_us = max(state.wall_us, microseconds(state.clock.latest))
         self._counts.put_history(self._counts.history.advanced(self._run, time_us))
         return True
+
+    def _has_uncounted_writes(self) -> bool:
+        return not self._current_logs().items() <= self._logs.items()
 
     def _current_logs(self) -> dict[int, tuple[int, int, bytes]]:
         replicas = self._state.replicas.items()
@@ -182,7 +184,12 @@ class RevertDetector:
         history = self._counts.history
         # A witness that this process has met before has seen it go back with its memory, or a copy run in its place.
         is_first_contact = witness.id not in self._answered
-        has_taken_part = history.newest.time_us > row.writes.time_us or (is_first_contact and self._has_counted)
+        has_written = self._has_counted or self._has_uncounted_writes()
+        has_taken_part = (
+            history.newest.time_us > row.writes.time_us
+            or (is_first_contact and has_written)
+            or len(state.cluster_map.nodes) == 1  # It has needed nobody's vote, and has not counted.
+        )
         state.log.error("the data directory has gone back in time", witness=witness.name, has_taken_part=has_taken_part)
         if is_first_contact and row.peer_address != state.me.peer_address:
             self._exit_as_copy(
@@ -200,7 +207,8 @@ class RevertDetector:
         state = self._state
         is_wanted = state.cluster_map.state(state.me.id) is not NodeState.LEAVING and not state.draining
         is_possible = state.cluster_map.level >= feature_levels.PLACES and not state.discard_failure
-        if mark.has_taken_part or not is_wanted or not is_possible or not self._is_covered():
+        is_needed = mark.has_taken_part or any(repair.diverged for repair in state.repairs.values())
+        if is_needed or not is_wanted or not is_possible or not self._is_covered():
             self._covered_since_us = FOREVER_US
         else:
             self._covered_since_us = min(self._covered_since_us, state.now_us)

@@ -23,11 +23,13 @@ def _outdated_line(state: State, mark: Outdated) -> str:
             f"{fact}, and it has taken part since, so acknowledged events may be lost: copy all data directories, and "
             f"then empty this one, or if that leaves no majority, stop all nodes and run on each: {recover}"
         )
+    if any(repair.diverged for repair in state.repairs.values()):
+        return f"{fact}; it keeps its data, because a log has diverged"
     if state.discard_failure:
         return f"{fact}; no event is lost, but {state.discard_failure}: stop it, and start it with an empty directory"
     return (
         f"{fact}; it has not taken part since, and rejoins with an empty directory once all partitions have a majority "
-        f"without it; if most nodes have gone back, keep all disks, stop all nodes and run on each: {recover}"
+        f"without it; if one has none while all nodes are up, keep all disks, stop all nodes and run on each: {recover}"
     )
 
 

@@ -7,14 +7,17 @@ records which replica it has withdrawn from service, so that a restart cannot br
 """
 
 from collections.abc import Callable, Iterable
+from typing import Protocol
 
 from rewind_cluster import feature_levels
 from rewind_cluster.bootstrap import NODES_MAX
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.names import CONTROL
 from rewind_cluster.placements import IDS_PER_RECORD
+from rewind_cluster.protocol.peer_messages import EntriesAre
 from rewind_cluster.raft.messages import NOBODY, ReplicaId
 from rewind_cluster.wire import UINT_MAX
+from rewind_node.placement.withdrawn_logs import WithdrawnLogs
 from rewind_node.state import State
 from rewind_node.storage.base.layout import NODE, U64
 from rewind_node.storage.log.store import Store
@@ -76,20 +79,30 @@ def _was_withdrawn(state: State, partition: int) -> bool:
         return False  # The map decides then.
 
 
+class StartRepair(Protocol):
+    """The start of the repair of a replica that is out of service."""
+
+    def __call__(self, partition: int, reason: str, *, committed: int, conflict: int) -> None:
+        """Start it; `Repair` has the arguments."""
+
+
 class ReplicaDeletion:
     """The deletion of replicas that the cluster no longer needs on this node.
 
     A replica goes out of service as soon as the map shows that its group has converged without it, because it gets no
     more messages. Its data is deleted later, only by this class, one replica at a time and in slices. Until then the
-    partition's next replica can reuse the data, unless it is corrupt.
+    partition's next replica can reuse the data, unless it is corrupt. A log that turns out to differ from the leader's
+    goes to `start_repair` instead, which keeps it if it has diverged.
 
     `withdraw` takes a partition's replica out of service. The throttle calls `delete_slice` while one is `due`.
     """
 
-    def __init__(self, state: State, withdraw: Callable[[int], None]) -> None:
+    def __init__(self, state: State, withdraw: Callable[[int], None], start_repair: StartRepair) -> None:
         self.undeletable: set[int] = set()  # replicas with data behind a corrupt page, which a defragmentation omits
         self._state = state
         self._withdraw = withdraw
+        self._start_repair = start_repair
+        self._logs = WithdrawnLogs(state)
         self._scheduled: dict[int, int] = {}  # replicas out of service, and when to delete them
         self._intact: set[int] = set()  # scheduled replicas that are not corrupt and still have all their data
         self._poll_us = 0
@@ -114,8 +127,7 @@ class ReplicaDeletion:
         if repair is not None and repair.must_be_kept:
             return True
         if partition in self._intact:
-            self._intact.remove(partition)
-            del self._scheduled[partition]
+            self._cancel(partition)
             return False
         if partition in self._scheduled:
             self._scheduled[partition] = state.now_us
@@ -126,6 +138,18 @@ class ReplicaDeletion:
             # The replica is scheduled now, so the second call takes one of the first two cases.
             return self.make_way(partition)
         return True
+
+    def _cancel(self, partition: int) -> None:
+        self._intact.remove(partition)
+        self._logs.discard(partition)
+        del self._scheduled[partition]
+
+    def received(self, message: EntriesAre, data: bytes) -> None:
+        """Handle the first entry of a leader's answer to a fetch. Raises `ClusterError` if it is malformed."""
+        if log := self._logs.diverged(message, data):
+            self._cancel(message.partition)
+            reason = f"its entry {message.first} differs from the leader's"
+            self._start_repair(message.partition, reason, committed=log.committed, conflict=message.first)
 
     def poll(self) -> None:
         """Find the replicas that are no longer needed, and schedule their deletion."""
@@ -138,6 +162,7 @@ class ReplicaDeletion:
         for partition in (*intact, *repairs):
             if self._is_obsolete(partition) or (is_first and _was_withdrawn(self._state, partition)):
                 self._schedule(partition, self._state.now_us + GRACE_US)
+        self._logs.ask()
         if self._state.storage_full:  # no grace period, because appends are refused until the space is free
             self._scheduled = dict.fromkeys(self._scheduled, self._state.now_us)
 
@@ -152,9 +177,10 @@ class ReplicaDeletion:
         state = self._state
         record_id(state.store, partition, own_id(state, partition))
         state.store.put_node_value(*_withdrawal(state, partition))
-        state.store.commit()
         if partition in state.replicas and state.replicas[partition].damage is None:
             self._intact.add(partition)
+            self._logs.add(state.replicas[partition])
+        state.store.commit()
         self._withdraw(partition)
         self._scheduled[partition] = due_us
         state.log.info("a replica is no longer needed here: its data will be deleted soon", partition=partition)
@@ -168,6 +194,7 @@ class ReplicaDeletion:
         """Delete a slice of a replica that is due. The caller must commit before the next slice."""
         state = self._state
         self._intact.discard(partition)
+        self._logs.discard(partition)
         try:
             if not state.store.drop_partition(partition, SLICE_BYTES):
                 return

@@ -4,7 +4,7 @@ Raft itself need not store a commit index. But after another node has gone back 
 entries, and only a replica that knows them as committed can refuse to truncate them. The applied index does not
 suffice: it is up to ten seconds old after a crash, and a repair resets it.
 
-A row names its replica and its cluster, so it is void for a later replica, and after a recovery.
+A row names its replica and its cluster, so it is void after a recovery, and for a later replica with another log.
 """
 
 from collections.abc import Iterable
@@ -39,6 +39,11 @@ class CommitIndexes:
         """Return a replica's row."""
         row = self._rows.get(partition)
         return row if row is not None and row.replica == replica else StoredCommit(partition, replica)
+
+    def hand_over(self, partition: int, replica: int) -> None:
+        """Give a partition's index to the replica that reuses its log; the caller commits."""
+        if row := self._rows.get(partition):
+            self.advance([StoredCommit(partition, replica, row.index)])
 
     def advance(self, rows: Iterable[StoredCommit]) -> None:
         """Store the rows that have a higher index or a mark; the caller commits."""

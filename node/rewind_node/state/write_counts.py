@@ -12,7 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from rewind_cluster.protocol.peer_messages import WitnessedCount, WriteCount
-from rewind_node.storage.log.node_records import delete_records, put_record, read_record, read_records
+from rewind_node.state.commit_indexes import COMMITS_KEY
+from rewind_node.storage.log.node_records import delete_records, may_hide_rows, put_record, read_record, read_records
 from rewind_node.storage.log.store import Store
 
 HISTORY_KEY = "write-counts"
@@ -69,7 +70,8 @@ class WriteCounts:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self.history = read_record(store, HISTORY_KEY, History, if_corrupt=History(adopts=True)) or History()
+        history = read_record(store, HISTORY_KEY, History, if_corrupt=History(adopts=True))
+        self.history = history or History(adopts=may_hide_rows(store))
         self.durable = self.history.newest  # Only this may be reported.
         self.witnessed: dict[str, WitnessedCount] = {}  # by node ID
         self.outdated: Outdated | None = None
@@ -105,9 +107,9 @@ class WriteCounts:
 
 
 def forget_witnessing(store: Store) -> None:
-    """Delete the witnessed counts and the mark, which a program before 0.8.0 has not kept up to date."""
-    delete_records(store, WITNESSED_PREFIX)
-    delete_records(store, OUTDATED_KEY)
+    """Delete the witnessed counts and all marks, which a program before 0.8.0 has not kept up to date."""
+    for prefix in WITNESSED_PREFIX, OUTDATED_KEY, COMMITS_KEY:
+        delete_records(store, prefix)
 
 
 def accept_as_current(store: Store) -> None:

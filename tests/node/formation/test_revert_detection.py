@@ -2,6 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
+from node_cores.cluster import Cluster
 from node_cores.reverts import WITNESSED_MS, begin_second_history, copied, put_back, write
 from node_storage.corruption import flip
 
@@ -152,6 +153,43 @@ def test_a_node_that_has_outrun_the_witnessed_count_is_outdated_and_waits_for_an
     assert "it has taken part since, so acknowledged events may be lost" in str(status(holder.state)["attention"])
 
 
+def test_a_node_that_goes_back_to_when_it_was_alone_has_taken_part():
+    cluster = Cluster(1).start()
+    founder = cluster.hosts[0]
+    write(cluster, "alone")
+    snapshot = copied(founder.engine)
+    cluster.add_host("n2").start()
+    cluster.until(lambda: founder.node_id in cluster.hosts[1].state.write_counts.witnessed)
+    cluster.turns(WITNESSED_MS)
+    put_back(founder, snapshot)
+
+    founder.start()
+
+    assert cluster.until(lambda: mark(founder)).has_taken_part
+
+
+def test_an_outdated_node_keeps_a_diverged_log(cluster):
+    holder, reverted, _ = cluster.hosts
+    begin_second_history(cluster)
+    reverted.crash()
+    accept_as_current(Store(reverted.engine))
+    reverted.engine.commit()
+    reverted.start(), holder.start()
+    cluster.until(lambda: any(repair.diverged for repair in holder.state.repairs.values()))
+    snapshot = copied(holder.engine)
+    write(
+        cluster, "later", next(f"s{n}" for n in range(99) if cluster.partition_of(f"s{n}") not in holder.state.repairs)
+    )
+    cluster.turns(WITNESSED_MS)
+    put_back(holder, snapshot)
+
+    holder.start()
+    cluster.turns(DISCARD_MS)
+
+    assert (mark(holder).has_taken_part, may_discard(holder)) == (False, False)
+    assert "it keeps its data, because a log has diverged" in str(status(reverted.state)["attention"])
+
+
 def test_a_node_that_goes_back_with_its_memory_begins_another_run(cluster):
     witness, reverted, other = cluster.hosts
     write(cluster, "early")
@@ -196,11 +234,19 @@ def test_a_count_is_reported_only_once_it_is_durable(cluster):
     assert host.state.write_counts.history.contains(reported)
 
 
-def test_a_corrupt_history_counts_as_unknown(cluster):
+def rename(host, table, key):
+    value = host.engine.get(table, key)
+    host.engine.delete(table, [key])
+    host.engine.put(table, [(key[:-1] + bytes([key[-1] ^ 1]), value)])
+    host.engine.commit()
+
+
+@pytest.mark.parametrize("corrupt", [flip, rename], ids=["value", "key"])
+def test_a_corrupt_history_counts_as_unknown(cluster, corrupt):
     host = cluster.hosts[1]
     cluster.turns(WITNESSED_MS)
     host.crash()
-    flip(host, "node", HISTORY_KEY.encode())
+    corrupt(host, "node", HISTORY_KEY.encode())
 
     host.start()
     becomes_well(cluster)

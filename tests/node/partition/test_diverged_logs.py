@@ -1,13 +1,19 @@
 """A log that is intact and committed is never overwritten, whatever a leader has in its place."""
 
+from dataclasses import replace
+
 import pytest
-from node_cores.reverts import WITNESSED_MS, begin_second_history, digests, write
+from node_cores.cluster import Cluster
+from node_cores.reverts import WITNESSED_MS, begin_second_history, copied, digests, put_back, write
 from node_storage.corruption import flip
 
 from rewind_cluster.protocol.client_messages import Code, GetVersion
 from rewind_node.formation.log_report import read_log_report
 from rewind_node.formation.revert_detection import RevertDetector
 from rewind_node.health.status import status
+from rewind_node.placement import replica_lifecycle
+from rewind_node.placement.controller import Controller
+from rewind_node.placement.withdrawn_logs import WithdrawnLogs
 from rewind_node.state.write_counts import accept_as_current
 from rewind_node.storage.log.prepared import Prepared, Recovery
 from rewind_node.storage.log.store import Store
@@ -115,6 +121,47 @@ def test_a_node_whose_partition_0_has_diverged_stops_all_its_replicas(cluster):
 
     assert running == holder.state.replicas == {}
     assert all(repair.is_stopped for repair in holder.state.repairs.values())
+
+
+@pytest.mark.usefixtures("no_witnesses")
+@pytest.mark.parametrize("goes_back", [True, False], ids=["diverged", "the same history"])
+@pytest.mark.parametrize("balances", [True, False], ids=["reused", "deleted"])
+def test_a_replica_that_was_replaced_during_its_absence_is_kept_if_it_has_diverged(monkeypatch, goes_back, balances):
+    monkeypatch.setattr(replica_lifecycle, "GRACE_US", 3_000_000)
+    cluster = Cluster(4).start()
+    cluster.turns(8000)
+    partition = cluster.partition_of("order-1")
+    members = [host for host in cluster.hosts if partition in host.state.replicas]
+    (spare,) = set(cluster.hosts) - set(members)
+    holder, reverted, absent = sorted(members, key=lambda host: votes(host.state.control.raft))
+    absent.crash()
+    write(cluster, "common")
+    snapshot = copied(reverted.engine)
+    write(cluster, "first")
+    cluster.turns(WITNESSED_MS)
+    holder.crash()
+    put_back(reverted, snapshot if goes_back else reverted.engine)
+    reverted.start(), absent.start()
+    write(cluster, "second")
+    for host in reverted, absent, spare:
+        host.state.map.settings = replace(host.state.map.settings, replace_after_us=5_000_000)
+    cluster.until(lambda: partition in spare.state.replicas and votes(spare.state.replicas[partition].raft), 60_000)
+    cluster.turns(3000)
+    before = digests(holder, partition)
+
+    if balances:  # The node gets the partition back before any leader has answered it.
+        monkeypatch.setattr(WithdrawnLogs, "ask", lambda _: None)
+    else:
+        monkeypatch.setattr(Controller, "work", lambda *_: None)
+    holder.start()
+    cluster.turns(7000)
+
+    assert digests(holder, partition)[: len(before)] == (before if goes_back or balances else [])
+    assert ("its log has diverged" in str(status(spare.state)["attention"])) == goes_back
+
+
+def votes(raft):
+    return raft.replica in raft.membership.voters
 
 
 def test_a_conflict_in_a_corrupt_log_is_repaired(cluster):

@@ -225,7 +225,7 @@ PLANTS = (
         ALL,
         (
             Change(
-                ReplicaDeletion.make_way,
+                ReplicaDeletion._cancel,
                 """
                 - del self._scheduled[partition]
                 """,

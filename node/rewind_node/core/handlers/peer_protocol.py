@@ -77,7 +77,7 @@ from rewind_node.network.peers import (
 )
 from rewind_node.partition.repair import FETCH_ENTRIES, stored_entries
 from rewind_node.partition.replica import REPAIR_BYTES_MAX
-from rewind_node.placement.replica_lifecycle import ReplicaCreation
+from rewind_node.placement.replica_lifecycle import ReplicaCreation, ReplicaDeletion
 from rewind_node.state import State
 
 HEADER_BYTES_MAX = 2 * 1024 * 1024  # the largest header has a bootstrap record of 1,000 nodes, 2 KB each
@@ -97,6 +97,7 @@ class PeerProtocol:
         replicas: Replicas,
         steady: SteadyReplicas,
         creation: ReplicaCreation,
+        deletion: ReplicaDeletion,
         accept_bootstrap_record: Callable[[bytes], None],
     ) -> None:
         self._state = state
@@ -105,6 +106,7 @@ class PeerProtocol:
         self._held_batches: deque[tuple[bytes, object, Frames]] = deque(maxlen=HELD_BATCHES_MAX)
         self._steady = steady
         self._creation = creation
+        self._deletion = deletion
         self._accept_bootstrap_record = accept_bootstrap_record
         self.clone_detector = CloneDetector(state, self)
         self.revert_detector = RevertDetector(state, replicas.damaged.stop_all, self.clone_detector.exit_as_outdated)
@@ -622,8 +624,11 @@ class PeerProtocol:
     def _entries(self, _link: Link, message: EntriesAre, frames: Iterator[bytes]) -> None:
         state = self._state
         self._check_cluster(message.cluster_id)
+        entries = list(frames)
         try:
-            self._replicas.damaged.received(message, list(frames))
+            self._replicas.damaged.received(message, entries)
+            if entries:
+                self._deletion.received(message, entries[0])
         except ClusterError as error:
             state.log.info(
                 "a peer's entries do not repair this replica", partition=message.partition, reason=str(error)

@@ -6,7 +6,7 @@ from typing import TypeVar
 from rewind_cluster.errors import DamagedError, ProtocolError
 from rewind_cluster.lineage import decode
 from rewind_cluster.wire import ENCODER
-from rewind_node.storage.base.layout import NODE
+from rewind_node.storage.base.layout import CONTEXT_KEYS_END, NODE, has_valid_checksum
 from rewind_node.storage.log.store import Store
 
 T = TypeVar("T")
@@ -25,6 +25,13 @@ def read_records(store: Store, prefix: str, kind: type[T]) -> list[T]:
     """Return the records whose keys begin with `prefix`."""
     records = (read_record(store, key.decode(errors="replace"), kind) for key in _keys(store, prefix))
     return [record for record in records if record is not None]
+
+
+def may_hide_rows(store: Store) -> bool:
+    """Return whether a row that looks missing may only have a corrupt key. The checksums cover the keys."""
+    with suppress(DamagedError):
+        return not all(has_valid_checksum(key, value) for key, value in store.engine.scan(NODE, b"", CONTEXT_KEYS_END))
+    return True
 
 
 def put_record(store: Store, key: str, record: object) -> None:

@@ -8,6 +8,7 @@ to write.
 from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base import layout
+from rewind_node.storage.log.node_records import may_hide_rows
 from rewind_node.storage.log.store import Store
 
 CLOCK_KEY = "clock"
@@ -52,7 +53,4 @@ def _load(store: Store) -> int | None:
         return None
     if stored is not None:
         return int(layout.U64.unpack(stored)[0])
-    # The row also looks missing if its key is corrupt. Then some row of this table fails its checksum, which covers
-    # the key.
-    rows = store.engine.scan(layout.NODE, b"", layout.CONTEXT_KEYS_END)
-    return 0 if all(layout.has_valid_checksum(key, value) for key, value in rows) else None
+    return None if may_hide_rows(store) else 0

@@ -1,11 +1,12 @@
 """Bugs of appends at the leader: validation, refusals, deduplication, timestamps."""
 
 from planted.places import ALL
-from planted.plant import Change, Plant
+from planted.plant import Change, Plant, Returns
 from rewind_cluster.raft.elections import Elector
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.repetitions import fingerprint
 from rewind_node.partition.appends.appender import Appender
+from rewind_node.partition.appends.retries import Retries
 from rewind_node.partition.appends.steady import SteadyAppender
 from rewind_node.partition.appends.uncommitted_state import UncommittedState
 from rewind_node.partition.data_leader import DataLeader
@@ -233,6 +234,14 @@ PLANTS = (
                 """,
             ),
         ),
+    ),
+    Plant(
+        "retry taken for a clone's append",
+        "a leader refuses a repeated sequence number although its events are the stored ones",
+        "the client appends them again in a new session",
+        3,
+        ALL,
+        (Returns(Retries.repeats_applied, value=False),),
     ),
     Plant(
         "retry recognised by IDs alone",

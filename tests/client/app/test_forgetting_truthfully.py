@@ -216,7 +216,10 @@ def test_an_attribute_that_is_listed_as_a_key_and_json_within_a_text_are_refused
         forget(store, codec_of(holder(Json[Address]), "home.street_name"))
 
 
-@pytest.mark.parametrize("placeholder", [lambda _: "(unknown)", "customer {}".format, lambda _: uuid4(), Address])
+@pytest.mark.parametrize(
+    "placeholder",
+    [lambda _: "(unknown)", lambda _: "no currency", "customer {}".format, str, lambda _: uuid4(), Address],
+)
 def test_a_placeholder_is_no_stored_value(store, placeholder):
     def from_ordered(data) -> Placed:
         assert Currency(data["currency"]) and date.fromisoformat(data["day"])  # noqa: PT018
@@ -362,3 +365,22 @@ def test_an_annotation_that_cannot_be_evaluated_does_not_stop_a_codec():
         return Placed(data["id"])
 
     assert Codec(Placed, old={"Ordered": from_ordered}).types == ("Placed", "Ordered")
+
+
+@pytest.mark.parametrize(
+    ("who", "convert"),
+    [
+        ([7, "Ada", "King"], lambda who: Placed(who[0], " ".join(who[1:]))),
+        ("7:Ada", lambda who: Placed(int(who[0]), who[2:])),
+        ('{"customer":7,"name":"Ada"}', lambda who: Placed(**msgspec.json.decode(who))),
+        ({"ada@x": {"is_checked": True}}, lambda who: Placed(7, list(who))),
+        ({"ada@x": True}, lambda who: Placed(7, min(who))),
+    ],
+)
+def test_a_value_that_shares_a_key_with_its_owner_or_is_itself_a_key_is_refused(store, who, convert):
+    old = {"Ordered": lambda data: convert(data["who"])}
+    codec = Codec(Placed, tags=TAGS, old=old, personal={Placed: {"name": "customer"}, "Ordered": {}})
+    write(store, "Ordered", {"who": who})
+
+    with pytest.raises(UndecodableEvent, match="stored value in name"):
+        forget(store, codec)

@@ -20,6 +20,7 @@ Place = tuple[object, ...]  # the attributes, keys and indexes that lead to a pa
 Parts = dict[Place, str]
 Member = tuple[dict[str, Any], str]  # an object of the parsed JSON, and one of its keys
 
+ITEMS_MAX = 16  # A list whose items mean different things is short. Each takes a read of the whole event.
 REMOVED = object()
 _OTHER_TEXT = str.maketrans(
     string.ascii_letters + string.digits, string.ascii_letters[1:] + "a" + string.digits[1:] + "1"
@@ -73,16 +74,24 @@ class Probe:
     def changes(self, member: Member, value: object) -> set[Place] | None:
         """Return the parts that change if a member has another value or is `REMOVED`. None: it is then unreadable."""
         holder, key = member
+        changed = {name: each for name, each in (holder | {key: value}).items() if each is not REMOVED}
+        if (parts := self._read_with(holder, changed)) is None:
+            return None
+        return {place for place, _ in parts.items() ^ self.parts.items()} - self._varying
+
+    def renamed(self, member: Member, new_key: str) -> Parts:
+        """Return the parts if a member has another key. There are none if the data is then unreadable."""
+        holder, key = member
+        return self._read_with(holder, {new_key if name == key else name: each for name, each in holder.items()}) or {}
+
+    def _read_with(self, holder: dict[str, Any], content: dict[str, Any]) -> Parts | None:
         original = dict(holder)
-        holder[key] = value
-        if value is REMOVED:
-            del holder[key]
+        holder.clear()
+        holder.update(content)
         parts = self._read()
         holder.clear()
         holder.update(original)
-        if parts is None:
-            return None
-        return {place for place, _ in parts.items() ^ self.parts.items()} - self._varying
+        return parts
 
     def _read(self) -> Parts | None:
         try:
@@ -91,17 +100,21 @@ class Probe:
             return None
 
 
-def plain_members(parsed: Any) -> Iterator[Member]:
-    """Yield the members of all objects in parsed JSON, except those that only hold further objects."""
+def members_of(parsed: Any) -> Iterator[Member]:
+    """Yield the members of all objects in parsed JSON."""
     if isinstance(parsed, list):
         for item in parsed:
-            yield from plain_members(item)
+            yield from members_of(item)
     elif isinstance(parsed, dict):
         for key, value in list(parsed.items()):
-            items = value if isinstance(value, list) else [value]
-            if not all(isinstance(item, dict) for item in items):
-                yield parsed, key
-            yield from plain_members(value)
+            yield parsed, key
+            yield from members_of(value)
+
+
+def is_plain(member: Member) -> bool:
+    """Return whether a member holds more than further objects."""
+    value = member[0][member[1]]
+    return not all(isinstance(item, dict) for item in (value if isinstance(value, list) else [value]))
 
 
 def other_value(value: Any) -> Any:
@@ -121,6 +134,8 @@ def other_value(value: Any) -> Any:
 
 def near_values(value: Any) -> list[Any]:
     """Return values that differ a little, for a field that refuses most others, as a date does."""
+    if isinstance(value, list):
+        return [[*value[:at], other_value(item), *value[at + 1 :]] for at, item in enumerate(value[:ITEMS_MAX])]
     if isinstance(value, str):
         digits = [at for at, character in enumerate(value) if character in string.digits]
         places = {*digits[3:4], *digits[-1:], 0, len(value) - 1} if value else ()  # The fourth digit is a year's last.

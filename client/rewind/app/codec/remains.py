@@ -5,7 +5,7 @@ default. Any other value is either a placeholder, which some code has filled in,
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import MISSING, fields, is_dataclass
 from functools import lru_cache
 from itertools import islice
@@ -19,11 +19,12 @@ from rewind.app.codec.probing import (
     Member,
     Parts,
     Probe,
+    is_plain,
+    members_of,
     near_values,
     other_value,
     parse,
     parts_of,
-    plain_members,
 )
 
 MEMBERS_MAX = 1024  # Each is probed with a few reads of the whole event. With more, the value counts as stored.
@@ -82,21 +83,44 @@ def is_stored(read: Callable[[bytes], Any], data: bytes, path: str, owner: str =
         return dict(parts_of({"values": list(values_at(value, path)), "owner": getattr(value, owner, None)}))
 
     parsed = parse(data)
-    probe, members = Probe(observe, parsed), list(islice(plain_members(parsed), MEMBERS_MAX + 1))
+    probe, members = Probe(observe, parsed), list(islice(filter(is_plain, members_of(parsed)), MEMBERS_MAX + 1))
     if not isinstance(parsed, dict) or not probe.parts or len(members) > MEMBERS_MAX:
         return True
-    return any(_is_source(probe, member) for member in members)
+    return any(_is_source(probe, member) for member in members) or any(
+        _is_key_source(probe, member) for member in members_of(parsed)
+    )
 
 
 def _is_source(probe: Probe, member: Member) -> bool:
     stored = member[0][member[1]]
-    thorough = [probe.changes(member, each) for each in (REMOVED, other_value(stored))]
-    is_required = thorough == [None, None]
-    changes = [probe.changes(member, each) for each in near_values(stored)] if is_required else thorough
-    changed = {place[0] for each in changes for place in each or () if place}
-    if changed or not is_required:
-        return changed == {"values"}
-    # No other value is accepted, as by an enum. So all that is left is to look for the value itself.
-    texts = [text.casefold() for place, text in probe.parts.items() if place[:1] == ("values",)]
+
+    def effects(values: Iterable[object]) -> list[set[object]]:
+        changes = (probe.changes(member, each) for each in values)
+        return [{place[0] for place in each if place} for each in changes if each is not None]
+
+    found = effects([REMOVED, other_value(stored)])
+    if found and not any("owner" in each for each in found):
+        return {"values"} in found
+    if {"values"} in found + effects(near_values(stored)):
+        return True
+    # No other value is accepted, as by an enum, or it also holds the owner. All that is left is to look for the text.
+    texts = _texts(probe.parts, "values") - _texts(probe.parts, "owner")
     own = [text.casefold() for _, text in parts_of(stored) if not text.startswith("<")]
     return any(text == each or (len(text) >= TEXT_MIN and text in each) for text in texts for each in own)
+
+
+def _is_key_source(probe: Probe, member: Member) -> bool:
+    """Return whether the values repeat a member's key, as if that is an address in a dictionary."""
+
+    def shows(parts: Parts, key: str) -> bool:
+        return any(key.casefold() in text for text in _texts(parts, "values"))
+
+    key = member[1]
+    if len(key) < TEXT_MIN or not shows(probe.parts, key):
+        return False
+    others = [each for each in (other_value(key), *near_values(key)) if not shows(probe.parts, each)]
+    return any(shows(probe.renamed(member, each), each) for each in others)
+
+
+def _texts(parts: Parts, name: str) -> set[str]:
+    return {text.casefold() for place, text in parts.items() if place[:1] == (name,)}

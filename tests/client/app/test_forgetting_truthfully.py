@@ -384,3 +384,18 @@ def test_a_value_that_shares_a_key_with_its_owner_or_is_itself_a_key_is_refused(
 
     with pytest.raises(UndecodableEvent, match="stored value in name"):
         forget(store, codec)
+
+
+def test_a_key_that_also_holds_another_persons_field_is_refused(store):
+    def item(at):
+        return str, pydantic.Field("", validation_alias=pydantic.AliasPath("names", at))
+
+    cls = create_model("Paired", customer=int, recipient=int, name=item(0), address=item(1))
+    personal = {cls: {"name": "customer", "address": "recipient"}}
+    codec = Codec(cls, tags=TAGS | {"recipient": "customer"}, personal=personal)
+    write(store, "Paired", {"customer": 8, "recipient": 7, "names": ["Bob", "Elm"]})
+
+    with pytest.raises(UndecodableEvent, match="would also lose name"):
+        forget(store, codec)
+
+    assert b"Bob" in stored(store)

@@ -15,6 +15,7 @@ from typing import Any
 
 from rewind.app.base.runtimes import Runtime, resolve
 from rewind.app.codec import Codec, UndecodableEvent
+from rewind.app.codec.personal import overlap
 from rewind.app.codec.probing import parts_of
 from rewind.app.codec.remains import is_stored, values_at
 from rewind.app.commands.ownership import UNKNOWN, Ownership
@@ -172,7 +173,10 @@ class Forgetting:
             raise _refusal(event, f"has over {FIELDS_MAX} personal keys and tags: declare the fields that contain them")
         rest = event._replace(data=removal.content.data) if fields else event
         if fields or value is _UNREAD:
-            value = self._read_rest(event, rest, fields)
+            whole, value = value, self._read_rest(event, rest, fields)
+            if fields and len(theirs) < len(candidates):
+                others = [owner for owner, tags in candidates.items() if tags and owner not in theirs]
+                self._check_others_stay(event, whole, value, others)
         if event.data:
             self._check_nothing_is_left(rest, value, theirs)
         return () if fields and self._has_written and self._has_only_defaults(event, value, fields) else fields
@@ -187,6 +191,21 @@ class Forgetting:
         decode(event)  # If it is unreadable anyway, that is the error.
         reason = f"could not be read without {', '.join(fields)}, so it keeps them: give those fields a default"
         raise _refusal(event, reason)
+
+    def _check_others_stay(self, event: Event, whole: object, rest: object, others: Collection[str]) -> None:
+        """Refuse an erasure that would also take a stored field of these other owners."""
+        whole = self._codec.decode(event) if whole is _UNREAD else whole
+        attributes = self._personal.attributes_of(event.type, type(whole))
+        erased = [path for path, owner in attributes.items() if owner not in others]
+        for path in attributes:
+            if overlap(erased, path) or not (before := [*values_at(whole, path)]) or before == [*values_at(rest, path)]:
+                continue
+            if is_stored(self._codec._reader_like(event), event.data, path, attributes[path]):  # noqa: SLF001
+                reason = (
+                    f"would also lose {path}, which is another person's and is stored under the same key: list a key "
+                    "for each owner in `personal`, or use store.erase_fields and `skip`"
+                )
+                raise _refusal(event, reason)
 
     def _check_nothing_is_left(self, rest: Event, value: object, theirs: Collection[str]) -> None:
         """Refuse an event from whose remaining data a reader would still get a personal field of these owners."""

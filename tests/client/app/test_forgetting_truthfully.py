@@ -399,3 +399,14 @@ def test_a_key_that_also_holds_another_persons_field_is_refused(store):
         forget(store, codec)
 
     assert b"Bob" in stored(store)
+
+
+def test_a_field_with_the_key_of_an_owner_elsewhere_names_nobody(store):
+    joined = create_model("Joined", customer=(int, pydantic.Field(alias="id")))
+    packed = msgspec.defstruct("Packed", [("id", int), ("address", str, "")])
+    codec = Codec(joined | packed, tags=TAGS, personal={packed: {"address": "customer"}})
+    write(store, "Packed", {"id": 7, "address": "Elm"})
+    write(store, "Joined", {"id": 8}, "b")
+    write(store, "Packed", {"id": 7, "address": "Oak"}, "b")
+
+    assert forget(store, codec) == {}

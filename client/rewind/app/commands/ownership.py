@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from rewind.app.codec import Codec, Erased
+from rewind.app.codec.layouts import layout_of
 from rewind.app.codec.probing import parse
 from rewind.app.codec.remains import defaults_of, is_default, is_stored
 from rewind.errors import InvalidArgument
@@ -104,9 +105,17 @@ class Ownership:
             if not named.get(owner) or is_default(type(value), owner, getattr(value, owner, None)):
                 if self._has_tag(event.packed_metadata or b"") and not persons.isdisjoint(event.tags):
                     return True
-                if self._has_id(event.data) and not persons.isdisjoint(self._in_json(event).get(owner, ())):
+                in_json = self._in_json(event).get(owner, ()) if self._has_id(event.data) else ()
+                if not persons.isdisjoint(in_json) and not self._is_other_field(event, owner):
                     return True
         return False
+
+    def _is_other_field(self, event: Event, owner: str) -> bool:
+        """Return whether an event has only aliases of an owner, such as `id`, that its class gives to other fields."""
+        slots = [slot for cls in self._personal.classes_of(event.type) for slot in layout_of(cls).slots]
+        own = {owner, *(key for slot in slots if slot.name == owner for key in slot.keys)}
+        taken = {key for slot in slots for key in slot.keys} - own
+        return taken.issuperset(parse(event.data).keys() & self._keys[owner])
 
     def owners_in(self, event: Event, value: object) -> Owners:
         """Return what an event says about its owners. `value` is its object, if its type is among those of `naming`."""

@@ -410,3 +410,15 @@ def test_a_field_with_the_key_of_an_owner_elsewhere_names_nobody(store):
     write(store, "Packed", {"id": 7, "address": "Oak"}, "b")
 
     assert forget(store, codec) == {}
+
+
+def test_an_owner_that_only_a_repair_gives_is_the_events_own(store):
+    personal = {Placed: {"name": "customer"}, Shipped: {"address": "customer"}}
+    repair = {Shipped: lambda data: Placed(data["who"], data.get("address"))}
+    codec = Codec(Placed | Shipped, tags=TAGS, personal=personal, repair=repair)
+    write(store, "Placed", {"customer": 7})
+    write(store, "Shipped", {"who": 8, "address": ["Oak"]})
+    write(store, "Shipped", {"who": 7, "address": ["Elm"]}, "b")
+    write(store, "Shipped", {"address": ["Ash"]}, "c")
+
+    assert list(forget(store, codec)) == ["b"]

@@ -18,7 +18,7 @@ from rewind.app.codec import Codec, UndecodableEvent
 from rewind.app.codec.personal import overlap
 from rewind.app.codec.probing import parts_of
 from rewind.app.codec.remains import is_stored, values_at
-from rewind.app.commands.ownership import UNKNOWN, Ownership
+from rewind.app.commands.ownership import UNKNOWN, UNREAD, Ownership
 from rewind.arguments import bounded, check_flag, check_prefix, check_stream
 from rewind.calls.erasing_fields import try_removal
 from rewind.errors import InvalidArgument, Unavailable
@@ -33,7 +33,6 @@ UNFILTERED_SHARE_MIN = 0.25  # Below it, a filter on the nodes is faster than re
 WEIGHED_BATCH = 16  # One batch in so many is weighed, because that takes a tenth of its time.
 EVENT_BYTES = 1024  # Receiving an event costs about as much as receiving so many bytes of its data.
 PLACEHOLDERS_MAX = 1024  # Code fills in a few constants, unless it draws a new value for each event.
-_UNREAD = object()
 
 Plan = dict[tuple[str, ...], list[int]]  # the fields to erase in one stream, with the versions that have just those
 
@@ -128,7 +127,7 @@ class Forgetting:
         ownership = self._ownership
 
         def take(event: Event) -> None:
-            value = self._codec.decode(event) if event.type in self._personal.naming else _UNREAD
+            value = ownership.read(event)
             named, own, doubts = ownership.owners_in(event, value)
             for owner, tags in named.items():
                 in_stream[owner].update(tags)
@@ -172,7 +171,7 @@ class Forgetting:
         if len(fields) > FIELDS_MAX:
             raise _refusal(event, f"has over {FIELDS_MAX} personal keys and tags: declare the fields that contain them")
         rest = event._replace(data=removal.content.data) if fields else event
-        if fields or value is _UNREAD:
+        if fields or value is UNREAD:
             whole, value = value, self._read_rest(event, rest, fields)
             if fields and len(theirs) < len(candidates):
                 others = [owner for owner, tags in candidates.items() if tags and owner not in theirs]
@@ -194,7 +193,7 @@ class Forgetting:
 
     def _check_others_stay(self, event: Event, whole: object, rest: object, others: Collection[str]) -> None:
         """Refuse an erasure that would also take a stored field of these other owners."""
-        whole = self._codec.decode(event) if whole is _UNREAD else whole
+        whole = self._codec.decode(event) if whole is UNREAD else whole
         attributes = self._personal.attributes_of(event.type, type(whole))
         erased = [path for path, owner in attributes.items() if owner not in others]
         for path in attributes:

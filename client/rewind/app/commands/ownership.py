@@ -6,11 +6,14 @@ owner that is not stored names nobody, whatever default it is read with.
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
+from itertools import filterfalse
 from operator import attrgetter
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from rewind.app.codec import Codec, Erased
+from rewind.app.codec import Codec, Erased, UndecodableEvent
+from rewind.app.codec.fields import field_names
 from rewind.app.codec.layouts import layout_of
 from rewind.app.codec.probing import parse
 from rewind.app.codec.remains import defaults_of, is_default, is_stored
@@ -18,6 +21,7 @@ from rewind.errors import InvalidArgument
 from rewind.events import Event
 
 UNKNOWN = ""  # stands for the tag of somebody who cannot be told
+UNREAD = object()
 _ABSENT = object()
 _PLAIN = frozenset({int, str, UUID})
 _DATA, _METADATA = attrgetter("data"), attrgetter("packed_metadata")
@@ -50,7 +54,12 @@ class Ownership:
             attributes = (personal.attributes_of(name, cls) for cls in personal.classes_of(name))
             if own := {owner for each in (personal.owners.get(name, {}), *attributes) for owner in each.values()}:
                 self.owners[name] = sorted(own)
-        self.types = {*personal.naming, *self.owners}
+        self._by_repair: Named = {}  # the owners that a type has only as the result of its repair
+        for name in codec.types:
+            fields = {field for cls in personal.classes_of(name) for field in field_names(cls) or ()}
+            if added := fields.intersection(personal.labels).difference(personal.naming.get(name, ())):
+                self._by_repair[name] = sorted(added)
+        self.types = {*personal.naming, *self.owners, *self._by_repair}
         self._ids: dict[str, dict[str, set[object]]] = {}
         # An escape may spell anything.
         self._key_texts = [b"\\u", *(f'"{key}"'.encode() for own in self._keys.values() for key in own)]
@@ -64,6 +73,8 @@ class Ownership:
             self._ids[name] = {owner: self._ids_of(name, owner) for owner in self._personal.naming.get(name, ())}
         if self._ids[name]:
             yield from self._with_ids(name, events)
+        if name in self._by_repair:
+            yield from filterfalse(self._codec._fits, events)  # noqa: SLF001
         if self._ids[name].keys() < {*self._ids[name], *self.owners.get(name, ())}:  # Its class lacks an owner.
             has_key, has_tag = self._has_key, self._has_tag
             if has_key(b"".join(map(_DATA, events))):
@@ -95,9 +106,18 @@ class Ownership:
             return events
         return found
 
+    def read(self, event: Event) -> object:
+        """Return an event's object if that may name a person, or else `UNREAD`."""
+        if event.type in self._personal.naming:
+            return self._codec.decode(event)
+        if event.type in self._by_repair and event.data and not self._codec._fits(event):  # noqa: SLF001
+            with suppress(UndecodableEvent):
+                return UNREAD if (value := self._codec.decode(event)) is None else value
+        return UNREAD
+
     def names_person(self, event: Event) -> bool:
         """Return whether an event names one of the persons: in its object, or else in its JSON or its tags."""
-        value = self._codec.decode(event) if event.type in self._personal.naming else _ABSENT
+        value = self.read(event)
         named, persons = self._in_object(event, value), self._persons
         if any(not persons.isdisjoint(tags) for tags in named.values()):
             return True
@@ -118,7 +138,7 @@ class Ownership:
         return taken.issuperset(parse(event.data).keys() & self._keys[owner])
 
     def owners_in(self, event: Event, value: object) -> Owners:
-        """Return what an event says about its owners. `value` is its object, if its type is among those of `naming`."""
+        """Return what an event says about its owners. `value` is the result of `read`."""
         if event.type.startswith("$"):
             return Owners({}, {}, {})
         in_json, own, doubts = self._in_json(event), self._in_object(event, value), {}
@@ -157,7 +177,7 @@ class Ownership:
             return self._in_json(event, event.tags)
         return {
             owner: self._tagger.tags_for(labels[owner], person)
-            for owner in owners
+            for owner in (*owners, *self._by_repair.get(event.type, ()))
             if (person := getattr(value, owner, _ABSENT)) is not _ABSENT
         }
 

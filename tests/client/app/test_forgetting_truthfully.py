@@ -4,7 +4,7 @@ import asyncio
 import enum
 from dataclasses import dataclass, field
 from datetime import date
-from typing import Any, Generic, NewType, TypeVar
+from typing import Annotated, Any, Generic, NewType, TypeVar
 from uuid import UUID, uuid4
 
 import msgspec
@@ -422,3 +422,34 @@ def test_an_owner_that_only_a_repair_gives_is_the_events_own(store):
     write(store, "Shipped", {"address": ["Ash"]}, "c")
 
     assert list(forget(store, codec)) == ["b"]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "path", "home"),
+    [
+        (dict[str, Address], "home.country.street_name", {"country": {"streetName": "Elm"}}),
+        (pydantic.RootModel[Any], "home.root.street", {"street": "Elm"}),
+        (pydantic.SkipValidation[Address], "home.street_name", {"streetName": "Elm"}),
+        (Annotated[Address, pydantic.PlainValidator(dict)], "home.street_name", {"streetName": "Elm"}),
+    ],
+)
+def test_a_path_is_followed_through_keys_like_fields_and_unvalidated_values(store, annotation, path, home):
+    write(store, "Moved", {"customer": 7, "home": home})
+
+    forget(store, codec_of(holder(annotation), path))
+
+    assert b"Elm" not in stored(store)
+
+
+def test_neither_a_property_nor_the_default_of_a_large_event_is_a_stored_value(store):
+    @dataclass
+    class Billed:
+        customer: int
+        lines: list[Address]
+        home: Address = field(default_factory=Address)
+        label = property(lambda self: f"{self.home.street_name} in {self.lines[0].country}")
+
+    codec = Codec(Billed, tags=TAGS, personal={Billed: {"home": "customer"}, "Billed": {"label": "customer"}})
+    write(store, "Billed", {"customer": 7, "lines": [Address()] * 600, "home": Address("SE", "Elm"), "label": "Elm"})
+
+    assert forget(store, codec)["a"].matched == {"home": 1, "label": 1}

@@ -80,6 +80,8 @@ class Layout:
             self._add_fields({each["name"]: each for each in schema["fields"]})
         elif kind == "dict" or "values_schema" in schema:
             self.values.append(Slot("", set(), schema.get("values_schema", _ANY), self._references))
+        elif kind in _OPEN:  # `SkipValidation` and `PlainValidator` keep the declared type only for writing.
+            return _schemas_in(schema.get("serialization", {}).get("schema"))
         elif kind != "json":  # No path leads into a text.
             return [each for key in _INNER for each in _schemas_in(schema.get(key))]
         return []
@@ -99,7 +101,7 @@ class Layout:
             inner = [f".{each}" for each in slot.layout.paths_of(rest, may_be_key=True)] if rest else [""]
             yield from (key + each for key in keys for each in inner)
         if self.is_open:
-            yield path
+            yield path.removeprefix("root.") if self._is_root_model else path
 
     def omits_key(self, path: str) -> bool:
         """Return whether a path goes from a dictionary straight to a field of its values."""
@@ -108,9 +110,10 @@ class Layout:
         return any(slot.layout.omits_key(rest) for slot, _, rest in self._steps(path, may_be_key=True) if rest)
 
     def _reaches(self, path: str, seen: set[int]) -> bool:
-        """Return whether a path begins with a field of its records, or of those within its dictionaries."""
-        if any(slot.name for slot, _, _ in self._steps(path, may_be_key=True)):
-            return True
+        """Return whether a path leads to a field of its records, or of those within its dictionaries."""
+        for slot, _, rest in self._steps(path, may_be_key=True):
+            if slot.name and (not rest or any(slot.layout.paths_of(rest, may_be_key=True))):
+                return True
         new = [slot for slot in self.values if id(slot._schema) not in seen]  # noqa: SLF001 - of this module
         return any(slot.layout._reaches(path, {*seen, id(slot._schema)}) for slot in new)  # noqa: SLF001
 

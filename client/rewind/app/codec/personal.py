@@ -119,6 +119,7 @@ class PersonalFields:
         something else than the attribute of its name, so there a class's own entry decides.
         """
         by_key = {} if name in self._converted and cls in self._declared else self._declared.get(name, {})
+        by_key = {key: owner for key, owner in by_key.items() if not _is_property(cls, key)}
         return {field: owner for field, owner in {**by_key, **self._declared.get(cls, {})}.items() if is_in_data(field)}
 
     def mistakes_in(self, name: str) -> dict[str, str]:
@@ -185,6 +186,10 @@ def overlap(paths: Collection[str], path: str) -> bool:
 
 def _has(cls: type, field: str) -> bool:
     return field in (field_names(cls) or ())
+
+
+def _is_property(cls: type, path: str) -> bool:
+    return isinstance(inspect.getattr_static(cls, path.partition(".")[0], None), property | cached_property)
 
 
 def _has_key(cls: type, stored: str) -> bool:

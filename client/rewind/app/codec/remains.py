@@ -6,6 +6,7 @@ default. Any other value is either a placeholder, which some code has filled in,
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
 from functools import lru_cache
 from itertools import islice
@@ -64,7 +65,7 @@ def is_default(cls: type, name: str, value: object) -> bool:
 
 @lru_cache(CLASSES_MAX)
 def defaults_of(cls: Any) -> dict[str, object]:
-    """Return the defaults of a record's fields. Those of factories are left out, except empty collections."""
+    """Return the defaults of a record's fields. Those of factories are left out, unless the factory is a class."""
     found: dict[str, object] = {}
     if infos := getattr(cls, "__pydantic_fields__", None) or getattr(cls, "model_fields", None):
         found = {name: info.default for name, info in infos.items()}
@@ -72,7 +73,11 @@ def defaults_of(cls: Any) -> dict[str, object]:
         found = {each.name: each.default for each in fields(cls)}
     elif issubclass(cls, msgspec.Struct):
         found = dict(zip(cls.__struct_fields__[::-1], cls.__struct_defaults__[::-1], strict=False))
-    return found | {each.name: each.factory() for each in stored_fields(cls) or () if each.factory in (list, dict, set)}
+    for each in stored_fields(cls) or ():
+        if isinstance(each.factory, type):
+            with suppress(Exception):  # It may need the other fields.
+                found[each.name] = each.factory()
+    return found
 
 
 def is_stored(read: Callable[[bytes], Any], data: bytes, path: str, owner: str = "") -> bool:

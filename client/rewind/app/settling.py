@@ -33,7 +33,7 @@ def settle(
     max_rounds: int = ROUNDS_MAX,
     max_events: int = EVENTS_MAX,
 ) -> None:
-    """Run workers until none has anything left to do, and raise the first error, also a timer's. It is for tests.
+    """Run workers until none has anything left to do, and raise the first error, also of a timer or a hook, in a test.
 
     Timers fire up to the time `now`, by default the present, each after the reactions to the earlier ones.
 
@@ -71,9 +71,8 @@ class _Settling:
         self._now_us = None if now is None else to_us(check_datetime("now", now))
         self._rounds_max, self._events_max = rounds_max, events_max
         self._first_count = 0
-        self._generation: set[tuple[TimerWorker, str, str, int]] = (
-            set()
-        )  # the timers that were due when the last chain grew
+        # The timers that were due when the last chain grew.
+        self._generation: set[tuple[TimerWorker, str, str, int]] = set()
         self._generations: list[tuple[int, float]] = []  # the time of each one's first timer, and of its firing
 
     async def run(self) -> None:
@@ -95,7 +94,7 @@ class _Settling:
             for reactor in self._reactors:
                 await reactor.catch_up(STALL_S)
             for projection in self._projections:  # Its `after_commit` may append too.
-                await projection.catch_up()
+                await projection.catch_up_strictly()
             before, count = count, await self._count_events()
             if count == before:
                 return

@@ -181,3 +181,10 @@ def test_a_command_that_runs_out_of_time_says_how_often_it_lost_a_race(store, mo
     execute = commands.execute_query if is_query else commands.execute
     with pytest.raises(rewind.Unavailable, match=r"lost 3 races.*pause"):
         execute(*query, "{k}a", decide, timeout=100, **{"prefix": "{k}"} if is_query else {})
+
+
+def test_the_error_of_after_commit_is_raised(store):
+    append(store, "a", 1)
+
+    with pytest.raises(ZeroDivisionError):
+        settle(Projection(store, "all", CODEC, Memory(list), lambda *_: None, after_commit=lambda _: 1 / 0))

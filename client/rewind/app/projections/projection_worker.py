@@ -82,6 +82,7 @@ class ProjectionWorker(Runner):
         self._codec = codec
         self._handler = apply
         self._after_commit = after_commit
+        self._hook_errors: list[BaseException] | None = None  # They are kept only during `catch_up_strictly`.
         self._shared_poll = SharedPoll(runtime)
 
     async def prepare(self) -> str:
@@ -175,6 +176,19 @@ class ProjectionWorker(Runner):
                 raise  # Otherwise the hook has only awaited something else that was cancelled.
             text = "after_commit of projection %r has failed, and is not called again for this batch: %s"
             log.error(text, self.name, describe(error))
+            if self._hook_errors is not None:
+                self._hook_errors.append(error)
+
+    async def catch_up_strictly(self) -> None:
+        """Catch up, and then raise the first error of `after_commit`, which a test must not miss."""
+        errors: list[BaseException] = []
+        self._hook_errors = errors
+        try:
+            await self.catch_up()
+        finally:
+            self._hook_errors = None
+        if errors:
+            raise errors[0]
 
     async def _reconstruct(self, tombstone: Event) -> Tombstone:
         """Ask the stream what a tombstone covers, because a later erasure has removed the tombstone's own data."""

@@ -67,6 +67,17 @@ def test_a_held_stream_is_applied_once_when_it_is_released(folder):
         assert tx.execute("SELECT * FROM held").fetchall() == []
 
 
+def test_a_held_stream_can_be_released_after_a_truncation_and_twice(folder):
+    page = run_blocks("commands projections", "order view hold", folder)
+
+    with page["store"] as store, page["rentals"]() as tx:
+        store.truncate_stream("rental-1", before=3)
+        page["release"]("rental-1")
+        page["release"]("rental-1")
+
+        assert tx.execute("SELECT cents FROM orders ORDER BY id").fetchall() == [(5,), (7,)]
+
+
 def test_the_daily_timer_keeps_its_local_hour(store, folder):
     page, berlin = run_blocks("timers", "reservation daily", folder, store=store), ZoneInfo("Europe/Berlin")
     first, timers = (

@@ -84,6 +84,7 @@ class Link:
     probes: list["PendingHello"] = field(default_factory=list)
     bulk: "BulkLink | None" = None
     stall_timeout_s: int = STALL_TIMEOUT_S  # of its bulk links; see `bulk_monitor`
+    lacks_bulk: bool = False  # Its last bulk link was not up at its end, so no message waits for the next.
 
 
 @dataclass(slots=True, eq=False)
@@ -257,6 +258,7 @@ class Peers:
         """Close a link's bulk link at the end of this turn, unless it is needed again by then."""
         assert link.bulk is not None
         self.closing[link.bulk.address] = link.bulk
+        link.lacks_bulk = link.bulk.node is None
         self.close_bulk(link)
 
     def close_bulk(self, link: Link) -> None:
@@ -419,7 +421,7 @@ def send_bulk(peers: Peers, bulk: BulkLink, frames: Frames, now_us: int) -> None
     bulk.waiting.append(frames)
     if bulk.waits_since_us is None:
         bulk.waits_since_us = now_us
-    elif now_us - bulk.waits_since_us >= BULK_TIMEOUT_US:
-        assert bulk.main is not None
+    assert bulk.main is not None
+    if bulk.main.lacks_bulk or now_us - bulk.waits_since_us >= BULK_TIMEOUT_US:
         peers.to_links += [(bulk.main.address, waiting) for waiting in bulk.waiting]
         bulk.waiting.clear()

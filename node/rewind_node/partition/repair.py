@@ -46,6 +46,7 @@ from rewind_node.storage.base.layout import (
 from rewind_node.storage.base.page_cache import WAITING
 from rewind_node.storage.base.tables import are_cached
 from rewind_node.storage.log.store import ReplicaState, Store
+from rewind_node.storage.log.stored_terms import StoredTerms
 
 SLICE_BYTES = 512 * 1024  # log bytes verified in one slice: about 2 ms
 AHEAD_ENTRIES = 32  # or pages, if entries share them. This leaves half of the disk's queue for readers' look-ahead.
@@ -237,6 +238,7 @@ class Repair:
         with suppress(DamagedError):  # The deletion decides whether a corrupt page matters.
             if not are_cached(self._store.engine, self, ranges, DROP_ROWS):
                 return
+        StoredTerms(self._store.engine, self.partition).write((), NO_DIGEST)  # They may come from a corrupt entry.
         term = max(state.term, self._check.term)
         vote = state.vote if term == state.term else 0
         self._store.put_replica_state(self.partition, replace(state, applied=0, term=term, vote=vote))

@@ -178,9 +178,20 @@ def test_probes_do_not_interrupt_an_append_that_the_kernel_is_sending(slow: Any)
     assert (append.error, slow.sockets) == (None, before)
 
 
+def test_an_append_that_a_proxy_buffers_at_one_megabit_is_sent_once(slow: Any) -> None:
+    slow.core.watch(lambda _: replace(NO_TRAFFIC, quiet_us=0 if append in slow.ended else QUIET_US + 500_000))
+    before = slow.sockets[slow.leading().address]
+    append = slow.append(data=bytes(MIB))
+
+    probed_while(slow, lambda: append not in slow.ended)
+
+    assert (append.error, slow.sockets[slow.leading().address]) == (None, before)
+
+
 def test_an_append_whose_progress_a_proxy_hides_gets_through(slow: Any) -> None:
+    slow.slow_down(SLOW_BYTES_PER_S // 2)
     slow.core.watch(lambda _: NO_TRAFFIC)
-    append = slow.append(data=bytes(MIB), timeout=50.0)
+    append = slow.append(data=bytes(MIB), timeout=55.0)
 
     probed_while(slow, lambda: append not in slow.ended)
 

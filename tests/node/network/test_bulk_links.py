@@ -171,6 +171,17 @@ def test_where_no_bulk_link_comes_up_the_other_one_has_to_do(cluster, client, li
     assert line.largest(is_bulk=False) > 3 * BULK_BYTES
 
 
+def test_after_a_bulk_link_has_not_come_up_no_append_waits_for_the_next(cluster, client, large):
+    cluster.lost_addresses.update(host.peer_address + BULK_SUFFIX for host in cluster.hosts)
+    client.append(STREAM, large)
+    cluster.turns(8000)
+    began_us = cluster.now_us
+
+    client.append(STREAM, large)
+
+    assert cluster.now_us - began_us < BULK_TIMEOUT_US // 10
+
+
 def test_what_was_on_its_way_when_a_bulk_link_dropped_is_sent_again_and_costs_no_election(cluster, client, line, large):
     client.append(STREAM, large)
     before = elections(cluster)

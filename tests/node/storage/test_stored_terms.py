@@ -2,6 +2,7 @@
 
 import pytest
 from node_cores.cluster import Cluster
+from node_cores.reverts import write
 from node_storage.corruption import flip
 
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
@@ -128,3 +129,30 @@ def test_every_replica_stores_a_new_term_in_the_commit_of_its_first_entry():
         host.crash()
         searched = RaftLog(Store(host.engine).log_store(1)).term_starts()
         assert (StoredTerms(host.engine, 1).read()[0], len(searched) > 2) == (searched, True)
+
+
+@pytest.mark.usefixtures("quiet_logs")
+def test_a_repair_drops_the_terms_that_were_found_in_the_corrupt_log():
+    cluster = Cluster(3).start()
+    partition = cluster.partition_of("order-1")
+    for number in range(12):
+        write(cluster, f"event {number}")
+        if number in (3, 7):
+            leader = cluster.leader(partition)
+            leader.crash(), cluster.turns(5), cluster.await_leader(partition), leader.start(), cluster.turns(1500)
+    cluster.turns(500)
+    host = next(host for host in cluster.hosts if host is not cluster.leader(partition))
+    starts = host.state.replicas[partition].raft.log.term_starts()
+    (first_term, _), (_, index), *_ = starts
+    host.crash()
+    store = Store(host.engine)
+    timestamp = Entry.decode(store.entry(partition, index)).timestamp
+    store.replace_entry(partition, Entry.build(EntryKind.NOOP, first_term, index, timestamp, b"x" * 16))
+    StoredTerms(host.engine, partition).write((), NO_DIGEST)
+    host.engine.commit()
+
+    host.start()
+    cluster.until(lambda: partition in host.state.repairs)
+    cluster.until(lambda: partition in host.state.replicas)
+
+    assert host.state.replicas[partition].raft.log.term_starts() == starts

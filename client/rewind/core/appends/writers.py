@@ -146,7 +146,7 @@ class Writers:
             self.has_changes = True
             return
         for frames in writer.batches(now_us, self._clock.latest, completed):
-            target.send(now_us, *frames)
+            target.upload(now_us, frames)
             if in_round:
                 self.coalescer.sent(writer, waiting)
 

@@ -8,9 +8,10 @@ messages, so a large one on a slow link blocks everything else on its connection
 
 A connection can also fail in one direction only. The node then keeps sending *probes*, which say that it hears nothing.
 The client gives such a connection up, unless the kernel is still sending. A proxy's buffers can hide a slow upload, so
-the next connection gets twice the time.
+a large append gets more time, and the next connection twice as much.
 """
 
+from collections.abc import Sequence
 from enum import Enum
 from typing import TYPE_CHECKING
 
@@ -39,6 +40,7 @@ TRAFFIC_US = 200_000  # a node this late may be sending a large answer: poll the
 QUIET_US = 2_000_000
 STUCK_US = 4_000_000  # a transfer can pause for longer than `QUIET_US`, because a slow link loses packets
 UNHEARD_US = 5_000_000  # longer than `STUCK_US`, and half of a call's default timeout
+HIDDEN_US_PER_BYTE = 10  # An upload within a proxy's buffers is given the time that it takes at 100 kB/s.
 UNHEARD_RESET_US = 60_000_000  # after so long without a probe, no slow upload needs more than `UNHEARD_US`
 # A node's level is trusted for this long after its last message. Later it may have been upgraded unnoticed.
 LEVEL_CURRENT_US = 100_000
@@ -86,6 +88,7 @@ class Connection:
         self._pings_unanswered = 0
         self._unheard_since_us = 0  # when the oldest unanswered ping was sent, or an upload last moved; 0 if none
         self._unheard_max_us = UNHEARD_US
+        self._uploaded_us = 0  # until when an append may still be in a proxy's buffers
         self._probed_us = 0
         self._probed_traffic = NO_TRAFFIC  # the statistics at the last probe
         self.next_ping_us = 0  # when the next ping is due or, before the handshake, the next `Hello`
@@ -115,6 +118,11 @@ class Connection:
         self.outbox.append(frames)
         if not self.waiting_since_us:
             self.waiting_since_us = now_us
+
+    def upload(self, now_us: int, frames: Sequence[Frame]) -> None:
+        """Queue one message that may be large."""
+        self.send(now_us, *frames)
+        self._uploaded_us = max(self._uploaded_us, now_us + sum(map(len, frames)) * HIDDEN_US_PER_BYTE)
 
     def send_oneway(self, *frames: Frame) -> None:
         """Queue one message that gets no answer."""
@@ -160,7 +168,7 @@ class Connection:
         # The node read its clock before the message travelled, so the offset is too small rather than too large.
         self._clock_offset_us = self._highest_offset_us = welcome.time_us - now_us
         self._ping_interval_us = max(PING_INTERVAL_MIN_US, welcome.ping_interval_us)
-        self._unheard_since_us, self._probed_traffic = 0, NO_TRAFFIC
+        self._unheard_since_us, self._uploaded_us, self._probed_traffic = 0, 0, NO_TRAFFIC
         self._pings_unanswered = 0
         self._schedule_ping(now_us)
 
@@ -200,7 +208,8 @@ class Connection:
             self._unheard_since_us = now_us
         self._probed_us, self._probed_traffic = now_us, traffic or NO_TRAFFIC
         # The probe may be old: it has waited behind other messages, or while this program was paused.
-        if not 0 < self._unheard_since_us <= self.local_time_us(probe.time_us) - self._unheard_max_us:
+        sent_us = self.local_time_us(probe.time_us)
+        if sent_us < self._uploaded_us or not 0 < self._unheard_since_us <= sent_us - self._unheard_max_us:
             return True
         self._unheard_max_us *= 2
         return False
@@ -252,7 +261,8 @@ class Connection:
             self.progress_us = now_us
             self._pings_unanswered = 0
         has_progressed = self.progress_us > self.waiting_since_us
-        return traffic.quiet_us < QUIET_US or (has_progressed and now_us - self.progress_us < STUCK_US)
+        quiet_max_us = STUCK_US if now_us < self._uploaded_us else QUIET_US  # The first probe may take over 2 s.
+        return traffic.quiet_us < quiet_max_us or (has_progressed and now_us - self.progress_us < STUCK_US)
 
     def unresponsive_us(self, now_us: int) -> int:
         """Return how long an answer has been pending without any progress."""

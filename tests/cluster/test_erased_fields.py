@@ -64,7 +64,9 @@ def test_what_cannot_be_parsed_is_emptied_but_only_if_it_must_be_searched():
     for data in UNPARSABLE:
         removal = remove(data, "x", metadata=b"\xc1")
 
-        assert (removal.content, removal.problem) == ((ID, b"", b"\xc1"), "has data that is no JSON object")
+        assert removal.content == (ID, b"", b"\xc1")
+        assert removal.problem.startswith("has data that is no JSON object")
+        assert ("byte order mark" in removal.problem) == data.startswith(b"\xef\xbb\xbf")
         assert remove(data, "$id", "$metadata.x", metadata=b"\xc1").content == (bytes(16), data, None)
 
 

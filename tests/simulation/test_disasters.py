@@ -87,6 +87,6 @@ def test_streams_in_the_wrong_child_are_found(monkeypatch: pytest.MonkeyPatch) -
 
 def test_a_recovered_partition_makes_progress_although_its_majority_needs_a_slow_link() -> None:
     plan = draw_plan(3_820_011)
-    assert [fault.kind for fault in plan.faults][-1] == "slow-link"
+    assert [fault.kind for fault in plan.faults][-2:] == ["long-delayed-link", "node-stays-down"]
 
     assert not run(plan).findings

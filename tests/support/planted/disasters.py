@@ -13,6 +13,7 @@ from rewind.core.order.cuts import _PendingCut
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.raft.acceptance import append_entries
 from rewind_node.formation.lineage import Seeds, _rank
+from rewind_node.formation.log_report import _stored_commit
 from rewind_node.formation.prepared_node import belongs_in, refusal_by_member
 from rewind_node.maintenance.log_reads import LogReads
 from rewind_node.partition.repair import Repair
@@ -249,6 +250,8 @@ OF_FORK_POINTS = (
             + return log.index, log.last_term
             """,
         ),
+        # A second after they are committed, this would protect the entries too.
+        (_stored_commit, "- return min(commits.of(partition, state.replica).index, log.last_index)\n+ return 0"),
     ),
     _plant(
         "shorter logs vote",

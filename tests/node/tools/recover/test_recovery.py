@@ -264,7 +264,8 @@ def test_a_repair_does_not_adopt_an_inherited_membership(make_site):
     flip(victim, log_table(CONTROL), U64.pack(1))
 
     victim.start()
-    assert CONTROL in victim.state.repairs
+    victim.state.control.quarantine("a read has found it")
+    site.cluster.until(lambda: CONTROL in victim.state.repairs)
     site.cluster.until(lambda: victim.state.control)
 
     assert victim.state.control.raft.membership == record.placement(CONTROL)

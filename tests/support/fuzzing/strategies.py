@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 from long_runs import IS_LONG, scaled
 from msgspec.structs import astuple, fields
 
+from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.deletion.progress import DeletionsReport, FilesReport, WaitingReport
 from rewind_cluster.protocol.client_messages import NodeRow
 from rewind_cluster.protocol.nodes import NodeInfo
@@ -28,9 +29,10 @@ from rewind_cluster.protocol.peer_messages import (
     MembersReport,
     MovedReport,
     ReplicaReport,
+    WriteCount,
 )
 from rewind_cluster.protocol.ranges import CutRow
-from rewind_cluster.raft.messages import ReplicaId
+from rewind_cluster.raft.messages import TIMESTAMP_MAX, ReplicaId
 
 UINT_MAX = (1 << 64) - 1
 NESTING = 1000  # deeper than Python recurses, and as deep as msgpack reads
@@ -175,6 +177,7 @@ FITTING: dict[Any, st.SearchStrategy[Any]] = {  # valid values for each field ty
     NodeInfo: st.builds(NodeInfo, *[st.text(min_size=1, max_size=5)] * 2, *[ADDRESSES] * 3),
     NodeRow: st.builds(NodeRow, WORDS, WORDS, ADDRESSES),
     MovedReport: st.builds(MovedReport, WORDS, ADDRESSES),
+    WriteCount: st.builds(WriteCount, NUMBERS, NUMBERS, st.integers(0, TIMESTAMP_MAX >> COUNTER_BITS)),
     int: NUMBERS,
     str: st.text(max_size=20),
     bool: st.booleans(),

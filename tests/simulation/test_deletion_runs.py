@@ -67,7 +67,7 @@ def made_plan() -> Plan:
     scheduled.sort(key=lambda each: each[0])
     shape = replace(draw_plan(FIRST_SEED).shape, late_nodes=0, partitions=1, network=CALM, duration_us=2_800_000)
     operations = (Operation(number, int(at_s * 1e6), 0, *rest) for number, (at_s, *rest) in enumerate(scheduled, 1))
-    return Plan(5, shape, (), tuple(operations))
+    return Plan(6, shape, (), tuple(operations))
 
 
 @cache

@@ -46,7 +46,7 @@ def test_leaders_and_candidates_of_a_hounded_partition_are_hit_at_once(make_worl
 
 def test_a_swinging_voter_lets_terms_pass_and_crashes_after_it_has_voted(make_world: Any) -> None:
     passed = voted = 0
-    for seed in range(6):
+    for seed in range(10):
         world = make_world(seed).bootstrap()
         before = terms(world)
         strike(world, "swing", for_us=10_000_000, choice=seed)

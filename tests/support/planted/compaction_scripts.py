@@ -69,12 +69,13 @@ class Lab:
         return self.cluster.until(checked)
 
     def send(self, stream: str, data: bytes, *, host: Any = None, sequence: int = 0, **fields: Any) -> int:
-        """Send an append of one event, with a new sequence number unless one is given, and return the number."""
+        """Send an append of one event, with a new sequence number or as the retry of one, and return the number."""
+        opens = b"\1" if sequence else b""
         self.sequence += not sequence
         sequence = sequence or self.sequence
         kind = fields["deletion"].tombstone.value if "deletion" in fields else "T"
         events = pack_events(Events(sequence.to_bytes(16), [kind], [data], None))
-        run = AppendRun(sequence, b"", [stream], [ANY_VERSION], None, None, events, **fields)
+        run = AppendRun(sequence, opens, [stream], [ANY_VERSION], None, None, events, **fields)
         batch = AppendBatch(PARTITION, CONTEXT, self.client.session(PARTITION), 1, 1, self.client.deadline_us, 0)
         self.client.send(host or self.leader, batch, *pack_runs([run]))
         return sequence

@@ -145,14 +145,14 @@ PLANTS = (
         "test_a_successful_election_ends_the_backoff",
     ),
     _plant(
-        "new leader without patience",
+        "new leader without a longer timeout",
         "a new leader steps down before its first answers can arrive; a majority with a slow link commits nothing",
         Returns(ElectionTimer.first_answers_us, 1_000_000),
         ELECTIONS,
         "test_two_of_three_elect_a_lasting_leader_over_a_slow_link",
     ),
     _plant(
-        "new leader with endless patience",
+        "new leader with an endless timeout",
         "a paused candidate waits twice its pause for answers; it leads that long without a majority",
         Returns(ElectionTimer.first_answers_us, 7_200_000_000),
         ELECTIONS,

@@ -73,7 +73,7 @@ class Connection:
         self.stalled_us = [0, 0]
         self.heard_us = now_us  # by the dialler
         self.mute_us: int | None = None  # since when the dialler's heartbeats get no answer
-        self.swallowed: set[int] = set()  # the ends whose messages are all dropped, which neither end is told
+        self.swallowed: set[int] = set()  # the ends whose messages are all dropped silently
 
     def machine(self, end: int) -> "Machine":
         """Return the machine at an end."""

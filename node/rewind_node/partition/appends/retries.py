@@ -40,7 +40,7 @@ class Retries:
 
     def repeats_applied(self, single: AppendRun, answer: Answer) -> bool:
         """Return whether an answer from the log is this append's. If its events are gone, only one in doubt may be."""
-        if answer[1] != Code.OK:  # A refusal acknowledges nothing, but must not tell of another stream.
+        if answer[1] != Code.OK:  # A refusal acknowledges nothing, but must not name another stream.
             return answer[1] != Code.WRONG_VERSION or answer[2] in single.streams
         _, _, versions, position, _, counts, _ = answer[:7]
         if len(versions) != len(single.streams) or not self._has_marks(single):

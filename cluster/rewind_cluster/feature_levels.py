@@ -12,4 +12,5 @@ V0_3 = 5  # Adds everything that version 0.3.0 adds to the log and to the protoc
 V0_4 = 6  # Adds tags, queries and append conditions.
 V0_5 = 7  # Adds `InlineRaftBatch`, with which followers take the steady state too.
 V0_7 = 8  # Adds the erasure of single fields.
-PROGRAM = V0_7  # The highest level that this program supports.
+V0_8 = 9  # Adds the limits of contexts, consumer groups counted by context, and compression.
+PROGRAM = V0_8  # The highest level that this program supports.

@@ -13,7 +13,7 @@ from rewind_cluster.protocol.peer_messages import PeerHello, PeerRefused
 from rewind_node.config.options import Plan
 from rewind_node.formation.bootstrap import option_conflict
 from rewind_node.state import State
-from rewind_node.storage.base.layout import ERASED_FIELDS, TAGGED_ENTRIES
+from rewind_node.storage.base.layout import COMPACT_ROWS, ERASED_FIELDS, TAGGED_ENTRIES
 
 SEEDS_WAIT_US = 500_000  # seeds that have not answered this long after the first are assumed to be down
 
@@ -101,6 +101,8 @@ def is_rolled_back(state: State, peer: NodeInfo) -> bool:
 def _member_level_min(state: State) -> int:
     if state.map is None:
         return 0
+    if state.map.level >= feature_levels.V0_8 or state.store.format >= COMPACT_ROWS:
+        return feature_levels.V0_8  # An older one would ignore limits, and refuse groups that the others accept.
     if state.map.level >= feature_levels.V0_7 or state.store.format >= ERASED_FIELDS:
         return feature_levels.V0_7  # An older one would take an erasure of fields for corruption.
     if state.map.level >= feature_levels.V0_5:

@@ -65,6 +65,7 @@ LEVEL_5_RECORDS = 5  # The same layout, but with records that 0.2.0 would stop a
 TAGGED_ENTRIES = 6  # Entries may have tags, which 0.3.0 would apply without indexing them.
 LEVEL_7_REACHED = 7  # The same contents, but 0.4.0 would stop at the record of that level, and keep an outdated map.
 ERASED_FIELDS = 8  # Deletions may name fields, which 0.6.0 would serve, or take for corruption.
+COMPACT_ROWS = 9  # Rows may be in denser layouts or compressed, and the bytes of contexts are counted.
 
 STATES_MAX = 1 << 16  # The most rows that table `raft` can have, because its keys are 16-bit numbers.
 

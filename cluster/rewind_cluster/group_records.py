@@ -31,6 +31,8 @@ class Claim(NamedTuple):
     It succeeds if the partition is unowned, already this member's, or held under the epoch (fencing token)
     `from_epoch`, whose lease the leader has found expired. A new group begins after position `start`. An event is
     parked after `max_attempts` failures. `knows_waits`: the member supports redelivery delays and backlogs.
+    `counts_by_context`: the limits of feature level 9 apply to a new group. The leader sets it, because replicas learn
+    of a level at different times.
     """
 
     context: ContextNumber
@@ -40,6 +42,7 @@ class Claim(NamedTuple):
     max_attempts: Number
     from_epoch: Number
     knows_waits: bool = False
+    counts_by_context: bool = False
 
 
 class Settle(NamedTuple):
@@ -67,11 +70,12 @@ class Settle(NamedTuple):
 
 
 class Reset(NamedTuple):
-    """An operator's reset of the group's checkpoint, which also ends the current claim."""
+    """An operator's reset of the checkpoint, which ends the current claim. It may create the group; see `Claim`."""
 
     context: ContextNumber
     group: str
     checkpoint: Number
+    counts_by_context: bool = False
 
 
 class Delete(NamedTuple):
@@ -128,7 +132,9 @@ def pack_operation(operation: Operation | _LoggedReplay) -> bytes:
         fields = operation = _LoggedReplay(context, group, positions or [], positions is None, discard)
     elif isinstance(operation, Settle) and operation.waits is None:
         fields = operation[:-2]
-    elif isinstance(operation, Claim) and not operation.knows_waits:
+    elif isinstance(operation, Claim) and not operation.counts_by_context:
+        fields = operation[:-1] if operation.knows_waits else operation[:-2]
+    elif isinstance(operation, Reset) and not operation.counts_by_context:
         fields = operation[:-1]
     return pack_record(RecordKind.GROUP, (_CODES[type(operation)], *fields))
 

@@ -236,8 +236,8 @@ def _publish(admin: AdminProcess, node: Node, directory: DataDirectory, *, with_
     metrics.log_lines_lost = lines_lost()
     node.state.activity.cpu_s = time.process_time()
     node.state.activity.memory_bytes = _memory_bytes()
-    measure_groups(node.state)
     if with_status:  # Each scrape asks for the status.
+        measure_groups(node.state)
         measure_group_ages(node.state)
     admin.publish(snapshot(node.state, with_status=with_status))
 

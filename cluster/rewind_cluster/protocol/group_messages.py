@@ -36,9 +36,13 @@ LABEL_CHARACTERS_MAX = 100  # a member's name for operators, such as a host name
 REASON_CHARACTERS_MAX = 200  # the reason why an event was parked; details belong in the application's log
 ATTEMPTS_MAX = 1000  # failures counted for one event, and so the upper limit of `max_attempts`
 
-GROUPS_MAX = 100  # groups per partition, over all contexts; each may take 1 MB with `PARKED_MAX` parked events
+GROUPS_MAX = 100  # groups per context and partition; below level 9, those of all contexts count together
+PARTITION_GROUPS_MAX = 1000  # groups per partition, over all contexts; its leader measures each of them every second
 GROUP_WINDOW = 1024  # unsettled positions that a member can hold, and so the most gaps between settled ranges
 PARKED_MAX = 1000  # parked events per group and partition: a consumer that parks more needs fixing
+# Parked events per partition, over all groups. Each may take 1 kB of every snapshot. Only more than `GROUPS_MAX` groups
+# can exceed this, so it changes the outcome of no log from before level 9.
+PARTITION_PARKED_MAX = GROUPS_MAX * PARKED_MAX
 SETTLE_RANGES_MAX = GROUP_WINDOW  # in one message; with the limits below it stays within a request's 64 KiB
 SETTLE_ATTEMPTS_MAX = 256
 SETTLE_PARKS_MAX = 20
@@ -49,7 +53,8 @@ BACKLOGS_BYTES_MAX = 16 * 1024
 BACKLOG_BYTES = 32  # the encoded size of one backlog, without its stream's name
 DELAY_MAX_US = 86_400 * 1_000_000  # a delayed event blocks its stream, and takes up room in the window
 MEMBERS_MAX = 1024  # members per group: no cluster has more partitions than this
-COORDINATED_MAX = 1000  # groups with members at one coordinator
+# Groups with members at one coordinator. A group beyond a partition's limit must get as far as its refused claim.
+COORDINATED_MAX = 2 * PARTITION_GROUPS_MAX
 LISTED_MAX = 500  # parked events in one answer
 
 GROUP_HEARTBEAT_US = 1_000_000  # a member sends `AttendGroup` and `SettleGroup` at least this often
@@ -236,7 +241,7 @@ class SettledIs:
     request: int
     partition: int
     checkpoint: int
-    unparked: Items[Number]  # these positions stay unsettled, because parking them would exceed `PARKED_MAX`
+    unparked: Items[Number]  # these positions stay unsettled, because the group or partition has too many parked
     replays: Items[Number]
     level: int = feature_levels.FIRST
 

@@ -29,7 +29,7 @@ from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.deletion.expiry import due_position, watermark_up_to
 from rewind_node.state import State, is_map_current
 from rewind_node.state.retention_clock import RetentionClock
-from rewind_node.storage.base.page_cache import WAITING
+from rewind_node.storage.base.page_cache import WAITING, Waiting
 
 STEP_US = 10_000_000
 STEPS_PER_AGE = 100  # A long `max_age` has longer steps, because each watermark leads to a snapshot and a compaction.
@@ -289,14 +289,18 @@ class RetentionEnforcer:
         """Update a leader's `lagging` groups. While the search for one waits for the disk, it stays as it was."""
         state, before = self._state, lagging.copy()
         lagging.clear()
+        dues: dict[int, int | Waiting] = {}  # by context
         for key, group_state in replica.index.groups.items():
             context = key[0]
-            if (policy := cluster_map.retentions.get(context)) is not None:
+            if (policy := cluster_map.retentions.get(context)) is None:
+                continue
+            if context not in dues:
                 # Rounding up keeps a small limit from becoming 0, which is no limit.
                 shortened = Retention(context, ceil(policy.max_age_us * LAG_SHARE), ceil(policy.max_events * LAG_SHARE))
                 owner, time_us = (replica.partition, *key), replica.retention_time_us
-                due = state.store.engine.cache.attempt(
+                dues[context] = state.store.engine.cache.attempt(
                     owner, due_position, replica.index, state.ranges, shortened, time_us
                 )
-                if key in before if due is WAITING else group_state.settled_through < due:
-                    lagging.add(key)
+            due = dues[context]
+            if key in before if due is WAITING else group_state.settled_through < due:
+                lagging.add(key)

@@ -1,6 +1,7 @@
 """Consumer groups in the node's metrics and status: lag, parked (dead-lettered) events, and unassigned partitions."""
 
-from collections.abc import Iterable
+from collections.abc import Iterator, Mapping
+from itertools import islice
 
 from rewind_cluster.clock import microseconds
 from rewind_cluster.protocol.group_messages import NO_MEMBER
@@ -11,8 +12,8 @@ from rewind_node.partition.data_partition import DataPartition
 from rewind_node.state import State
 from rewind_node.storage.base.page_cache import Waiting
 
-# A report has at most this many rows. That is enough for forty partitions with the most groups allowed, and takes at
-# most a fifth of the size limit of a message header.
+# A report has at most this many rows. They take at most a fifth of the size limit of a message header, and go to every
+# node each second. `group_notes` says when that is not enough.
 REPORTED_MAX = 4096
 
 
@@ -59,31 +60,47 @@ def _timestamp_at(state: State, replica: DataPartition, context: int, position: 
 
 def groups_led(state: State) -> list[GroupReport]:
     """Return the state of the groups in the partitions that this node leads."""
-    return [row for replica in _led(state) for row in _groups_of(replica)][:REPORTED_MAX]
+    return list(islice((row for replica in _led(state) for row in _groups_of(replica)), REPORTED_MAX))
 
 
 def group_members(state: State) -> list[MembersReport]:
     """Return the number of members of the groups that this node coordinates."""
+    return list(islice(_members(state), REPORTED_MAX))
+
+
+def _members(state: State) -> Iterator[MembersReport]:
     handlers = [replica.group_handler for replica in _led(state)]
     counts = [handler.coordinator.member_counts(state.now_us) for handler in handlers if handler is not None]
-    return [MembersReport(*key, count) for each in counts for key, count in each.items()][:REPORTED_MAX]
+    return (MembersReport(*key, count) for each in counts for key, count in each.items())
 
 
-def group_rows(state: State, reports: Iterable[PeerReport]) -> list[GroupSummary]:
+def group_notes(state: State, reports: Mapping[str, PeerReport]) -> list[str]:
+    """Return a note if the report of another node has no room for all its groups."""
+    names = sorted(
+        state.name_of(node)
+        for node, each in reports.items()
+        if max(len(each.status.groups or ()), len(each.status.members or ())) >= REPORTED_MAX
+    )
+    note = (
+        f"the figures of groups may be too low here, because the reports of {', '.join(names)} have no room for all; "
+        "`rewind group list` and the metrics are complete"
+    )
+    return [note] if names else []
+
+
+def group_rows(state: State, reports: Mapping[str, PeerReport]) -> list[GroupSummary]:
     """Return the cluster's groups, from their leaders' reports, or from the local replicas where none is reported."""
-    followed = [each for each in state.replicas.values() if isinstance(each, DataPartition) and not each.leading]
-    known = [row for replica in followed for row in _groups_of(replica)]
-    members: dict[tuple[int, str], int] = {}
-    for report in reports:
+    known = [row for each in state.replicas.values() if isinstance(each, DataPartition) for row in _groups_of(each)]
+    members = {(each.context, each.group): each.members for each in _members(state)}
+    for report in reports.values():
         known += report.status.groups or ()
         members |= {(each.context, each.group): each.members for each in report.status.members or ()}
     rows: dict[tuple[int, str], GroupSummary] = {}
     # A leader's report comes later in `known`, and so replaces the local follower's row for the same partition.
     for each in {(each.partition, each.context, each.group): each for each in known}.values():
         key = each.context, each.group
-        row = rows.setdefault(
-            key,
-            {
+        if (row := rows.get(key)) is None:
+            row = rows[key] = {
                 "context": _context_name(state, each.context),
                 "group": each.group,
                 "partitions": 0,
@@ -91,8 +108,7 @@ def group_rows(state: State, reports: Iterable[PeerReport]) -> list[GroupSummary
                 "members": members.get(key, 0),
                 "lag": 0,
                 "parked": 0,
-            },
-        )
+            }
         row["partitions"] += 1
         row["idle"] += each.idle
         row["lag"] += each.lag

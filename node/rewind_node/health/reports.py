@@ -25,7 +25,7 @@ WARNINGS_MAX = 10  # lines per topic
 WARNING_LENGTH_MAX = 500  # characters per line, because warnings are sent to every node each second
 
 
-def report(state: State) -> PeerStatus:
+def report(state: State, *, with_groups: bool = True) -> PeerStatus:
     """Return this node's report."""
     return PeerStatus(
         cluster_id=state.cluster_id,
@@ -37,11 +37,11 @@ def report(state: State) -> PeerStatus:
         moved=moved_nodes(state),
         room=state.free_bytes,
         appended=state.metrics.events_appended,
-        groups=groups_led(state),
+        groups=groups_led(state) if with_groups else None,
         unheard=unheard_nodes(state),
         version=state.version,
         warnings=own_warnings(state),
-        members=group_members(state),
+        members=group_members(state) if with_groups else None,
         activity=state.activity.report(state.now_us),
         backup=state.last_backup.timestamp(state.wall_us),
         deletions=state.deletions,

@@ -28,7 +28,7 @@ from rewind_node.health.attention import (
 )
 from rewind_node.health.backup_age import backup_attention, backup_notes, backup_status
 from rewind_node.health.deletions import deletions_attention, deletions_status
-from rewind_node.health.group_report import group_rows
+from rewind_node.health.group_report import group_notes, group_rows
 from rewind_node.health.origin import origin
 from rewind_node.health.readiness import reasons_not_ready
 from rewind_node.health.reports import report
@@ -106,6 +106,7 @@ def status(state: State) -> Status:
             *link_notes(nodes, [node for node, each in reports.items() if each.status.link_is_slow]),
             *native_notes(nodes),
             *backup_notes(state),
+            *group_notes(state, reports),
             *(upgrade_notes(cluster_map) if cluster_map else ()),
         ],
         "nodes": nodes,
@@ -115,7 +116,7 @@ def status(state: State) -> Status:
         "keys": key_status(state),
         "backup": backup_status(state),
         "deletions": deletions_status(state),
-        "groups": group_rows(state, reports.values()),
+        "groups": group_rows(state, reports),
         "history": state.history.rows(state.now_us),
         "settings": cluster_map.settings.texts() if cluster_map else {},
         "level": cluster_map.level if cluster_map else None,
@@ -150,8 +151,8 @@ def observe(state: State) -> None:
 
 
 def _fresh_reports(state: State) -> Reports:
-    """Return this node's report, and the recent ones of the processes that it is connected to."""
-    own = report_of(report(state), state.nonce, state.now_us)
+    """Return this node's report without groups, and the recent ones of the processes that it is connected to."""
+    own = report_of(report(state, with_groups=False), state.nonce, state.now_us)
     return {state.me.id: own, **state.peers.current_reports(state.now_us, FRESH_US)}
 
 

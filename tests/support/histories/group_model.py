@@ -13,7 +13,14 @@ from msgspec.structs import astuple, replace
 
 from histories.logs import SIBLING, GroupView, GroupViews, StoredEntry
 from rewind_cluster.group_records import Claim, Delete, Operation, Prune, Replay, Reset, Settle
-from rewind_cluster.protocol.group_messages import Backlog, Waits
+from rewind_cluster.protocol.group_messages import (
+    GROUPS_MAX,
+    PARKED_MAX,
+    PARTITION_GROUPS_MAX,
+    PARTITION_PARKED_MAX,
+    Backlog,
+    Waits,
+)
 
 Key = tuple[int, str]  # context and group
 
@@ -112,7 +119,7 @@ class Group:
         self.settled.update(position for position in positions if position > self.base)
         self.failed = {each: failures for each, failures in self.failed.items() if not self.is_settled(each)}
 
-    def charge(self, head: int) -> None:
+    def charge(self, head: int, *, may_park: bool) -> None:
         """Count a failed attempt against the event that may have crashed the vanished owner."""
         waiting = {position for position, (_, waits) in self.failed.items() if waits}
         positions = sorted({*range(self.base + 1, head + 1), *self.firsts})
@@ -120,7 +127,7 @@ class Group:
         suspect = next((each for each in positions if not self.is_settled(each) and each not in waiting), None)
         if suspect is not None:
             attempts = self.failed.get(suspect, (0, False))[0] + 1
-            if attempts >= self.max_attempts:
+            if attempts >= self.max_attempts and may_park:
                 self.park(suspect, attempts)
                 self.settle([suspect])
             else:
@@ -170,11 +177,24 @@ class GroupModel:
                     self._heads[entry.context] += 1
                     self._positions[entry.context, append.stream, version] = self._heads[entry.context]
             for logged in entry.groups:
-                operation = logged._replace(time_us=0) if isinstance(logged, Settle) else logged  # as it was sent
+                operation = _as_sent(logged)
                 key = (operation.context, operation.group)
                 self.operations.setdefault(key, []).append(operation)
-                self._apply(key, entry.index, operation)
+                if key in self._groups or not self._is_over_limit(logged):
+                    self._apply(key, entry.index, operation)
             self._snapshot(entry.index, wanted)
+
+    def _is_over_limit(self, operation: Operation) -> bool:
+        """Return whether an operation may not create a group."""
+        if not getattr(operation, "counts_by_context", False):
+            return len(self._groups) >= GROUPS_MAX
+        contexts = [context for context, _ in self._groups]
+        return contexts.count(operation.context) >= GROUPS_MAX or len(contexts) >= PARTITION_GROUPS_MAX
+
+    def _room(self, group: Group) -> int:
+        """Return how many further events a group may park."""
+        of_others = sum(len(each.parked) for each in self._groups.values() if each is not group)
+        return min(PARKED_MAX, PARTITION_PARKED_MAX - of_others) - len(group.parked)
 
     def _snapshot(self, index: int, wanted: set[int]) -> None:
         if index in wanted:
@@ -242,7 +262,7 @@ class GroupModel:
         self._end(key, group.epoch, index, claim)
         group.owner, group.epoch, group.max_attempts = member, index, claim.max_attempts
         if vanished:
-            group.charge(head)
+            group.charge(head, may_park=self._room(group) > 0)
         group.failed = {position: (attempts, True) for position, (attempts, _) in group.failed.items()}
         group.sequence = group.blocked_below = 0
         failed = {position: attempts for position, (attempts, _) in group.failed.items()}
@@ -273,6 +293,8 @@ class GroupModel:
             for park in settle.parks
             if park.position in group.parked or not group.is_settled(park.position)
         }
+        for position in [each for each in parks if each not in group.parked][self._room(group) :]:
+            del parks[position]
         for position, attempts, waiting in map(astuple, settle.attempts):
             if group.failed.get(position, (0, False))[0] <= attempts and not group.is_settled(position):
                 group.failed[position] = (attempts, waiting)
@@ -303,6 +325,13 @@ class GroupModel:
         kept = {position: each for position, each in parked.items() if position <= reset.checkpoint}
         most = 0 if group is None else group.max_attempts
         self._groups[key] = Group(reset.checkpoint, epoch=index, max_attempts=most, parked=kept)
+
+
+def _as_sent(logged: Operation) -> Operation:
+    """Return an operation without the time and the rule for limits, which its leader has added."""
+    if isinstance(logged, Claim | Reset):
+        return logged._replace(counts_by_context=False)
+    return logged._replace(time_us=0) if isinstance(logged, Settle) else logged
 
 
 def _replay(group: Group, replay: Replay) -> None:

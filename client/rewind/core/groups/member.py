@@ -369,7 +369,8 @@ class LocalMember:
         for refused in claim.report_confirmed(settled, requested_us):
             self._log(
                 logging.WARNING,
-                "%s: no room to park position %d of partition %d, so its stream waits; replay or discard some",
+                "%s: no room to park position %d of partition %d, so its stream waits; replay or discard some: "
+                "of this group or, if it has few, of the others in that partition, whatever their context",
                 self._description, refused.position, claim.partition,
             )  # fmt: skip
         if claim.state is ClaimState.RELEASING:

@@ -15,7 +15,8 @@ versions that it must read again. They are still unsettled, although the checkpo
 `position` is that of its first event if it is `exact`, and otherwise a lower bound.
 
 A *claim* makes a member the group's only consumer in this partition, its *owner*. `head` is always the newest position
-of the group's context. A *replay* is one more delivery of a parked event, at an operator's request.
+of the group's context. A *replay* is one more delivery of a parked event, at an operator's request. `room` is the
+number of further events that the group may park.
 """
 
 from bisect import bisect_right
@@ -34,7 +35,6 @@ from rewind_cluster.protocol.group_messages import (
     ATTEMPTS_MAX,
     GROUP_WINDOW,
     NO_MEMBER,
-    PARKED_MAX,
     Backlog,
     Delay,
     Park,
@@ -124,6 +124,8 @@ class GroupState:
 
     def lag(self, head: int) -> int:
         """Return how many positions up to `head` are not settled."""
+        if not self.settled and not self.backlogs:  # Every report asks this of every group.
+            return head - self.checkpoint
         in_backlogs = sum(backlog.last_version - backlog.version + 1 for backlog in self.backlogs)
         return min(head - self.checkpoint - self.settled_count + in_backlogs, head - self.settled_through)
 
@@ -152,7 +154,7 @@ class GroupState:
 
     # Claims.
 
-    def claim(self, claim: Claim, index: int, head: int) -> None:
+    def claim(self, claim: Claim, index: int, head: int, room: int) -> None:
         """Grant a claim, unless the partition has an owner other than the one that the leader meant to replace.
 
         A new owner has nothing in flight, so failed positions wait until it reports that it redelivers them.
@@ -162,7 +164,7 @@ class GroupState:
             raise RefusedError(Code.HELD, f"member {self.owner.hex()} has claimed the partition meanwhile; ask again")
         self.owner, self.epoch, self.max_attempts = claim.member, index, claim.max_attempts
         if owner_lost:
-            self._charge_delivery(head)
+            self._charge_delivery(head, room)
             self._charge_replay()
         self.failed = {position: Failures(failures.attempts, True) for position, failures in self.failed.items()}
         self.sequence = self.blocked_below = 0
@@ -181,7 +183,7 @@ class GroupState:
         self.failed = {position: failures for position, failures in self.failed.items() if position <= first}
         self.parked = {position: parked for position, parked in self.parked.items() if position < first}
 
-    def _charge_delivery(self, head: int) -> None:
+    def _charge_delivery(self, head: int, room: int) -> None:
         """Count an attempt against the event that may have crashed the lost owner, and park it at the limit.
 
         Owners do not report first deliveries, so the lowest position in flight is blamed, as a guess. The event then
@@ -192,7 +194,7 @@ class GroupState:
         if position is None or (position not in self.failed and len(self.failed) >= GROUP_WINDOW):
             return
         attempts = min(ATTEMPTS_MAX, self.failed.get(position, Failures(0, False)).attempts + 1)
-        if attempts >= self.max_attempts and len(self.parked) < PARKED_MAX:
+        if attempts >= self.max_attempts and room > 0:
             self._park(Park(position, attempts, f"{VANISHED}; {attempts} attempts in all"))
             self._settle([(position, position)])
         else:
@@ -233,8 +235,8 @@ class GroupState:
 
     # Operations of owners and operators.
 
-    def settle(self, settle: Settle, head: int) -> list[int]:
-        """Apply the outcomes of deliveries, and return the positions that `PARKED_MAX` kept from being parked."""
+    def settle(self, settle: Settle, head: int, room: int) -> list[int]:
+        """Apply the outcomes of deliveries, and return the positions that there was no room to park."""
         if settle.epoch != self.epoch or (self.owner == NO_MEMBER and not settle.release):
             raise RefusedError(Code.FENCED, f"the claim with epoch {settle.epoch} is over; the newest is {self.epoch}")
         if self._only_advances(settle, head):
@@ -247,7 +249,7 @@ class GroupState:
         highest = max((*reported, *backlog_starts, *(park.position for park in settle.parks)), default=0)
         if highest > head:
             raise RefusedError(Code.BEYOND_HEAD, f"position {highest} is beyond the newest event, {head}")
-        parks, unparked = self._parks_that_fit(settle.parks, backlog_starts)
+        parks, unparked = self._parks_that_fit(settle.parks, backlog_starts, room)
         checkpoint, settled = _union(
             self.checkpoint, self.settled, settle.settled, ((park.position, park.position) for park in parks)
         )
@@ -304,23 +306,24 @@ class GroupState:
             return self.failed[position].waiting
         return position in self.parked and self.parked[position].replay > 0
 
-    def _parks_that_fit(self, parks: Sequence[Park], backlog_starts: set[int]) -> tuple[list[Park], list[int]]:
-        """Return the parks that fit under `PARKED_MAX`, and the positions that do not.
+    def _parks_that_fit(
+        self, parks: Sequence[Park], backlog_starts: set[int], room: int
+    ) -> tuple[list[Park], list[int]]:
+        """Return the parks that fit into `room`, and the positions that do not.
 
         An acknowledged position is in neither list. One that is already parked, whose replay has failed, always fits.
         `backlog_starts`: the first positions of backlogs.
         """
         accepted: dict[int, Park] = {}
         unparked: list[int] = []
-        free_slots = PARKED_MAX - len(self.parked)
         for park in parks:
             if park.position in self.parked or park.position in accepted:
                 accepted[park.position] = park
             elif park.position not in backlog_starts and _covers(self.checkpoint, self.settled, park.position):
                 continue
-            elif free_slots:
+            elif room > 0:
                 accepted[park.position] = park
-                free_slots -= 1
+                room -= 1
             else:
                 unparked.append(park.position)
         return list(accepted.values()), unparked

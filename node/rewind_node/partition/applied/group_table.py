@@ -10,7 +10,13 @@ from typing import Any, NamedTuple
 
 from rewind_cluster.group_records import Claim, Delete, Operation, Prune, Reset, Settle, unpack_operation
 from rewind_cluster.protocol.client_messages import Code
-from rewind_cluster.protocol.group_messages import GROUPS_MAX, NO_MEMBER
+from rewind_cluster.protocol.group_messages import (
+    GROUPS_MAX,
+    NO_MEMBER,
+    PARKED_MAX,
+    PARTITION_GROUPS_MAX,
+    PARTITION_PARKED_MAX,
+)
 from rewind_node.partition.applied.group_state import GroupState, RefusedError
 from rewind_node.storage.log.store import GroupRow
 
@@ -77,7 +83,8 @@ class GroupTable:
 
     def _apply(self, operation: Operation, index: int, head: int) -> GroupOutcome:
         if isinstance(operation, Claim):
-            self._find_or_create(operation, operation.start, head).claim(operation, index, head)
+            claimed = self._find_or_create(operation, operation.start, head)
+            claimed.claim(operation, index, head, self._parking_room(claimed))
             return DONE
         if isinstance(operation, Reset):
             _check_not_beyond(operation.checkpoint, head)
@@ -89,7 +96,8 @@ class GroupTable:
         if isinstance(operation, Settle):
             if state is None:
                 raise RefusedError(Code.FENCED, f"group {operation.group} was deleted; claim it again or stop")
-            return GroupOutcome(unparked=state.settle(operation, head))
+            room = self._parking_room(state) if operation.parks else 0
+            return GroupOutcome(unparked=state.settle(operation, head, room))
         if state is None:
             raise RefusedError(Code.GROUP_NOT_FOUND, f"there is no group {operation.group} in this partition")
         if isinstance(operation, Prune):
@@ -102,12 +110,25 @@ class GroupTable:
         key = (operation.context, operation.group)
         state = self._states.get(key)
         if state is None:
-            if len(self._states) >= GROUPS_MAX:
-                text = f"{GROUPS_MAX} groups are the limit of a partition; delete one that is not used"
-                raise RefusedError(Code.TOO_LARGE, text)
+            if limit := self._reached_limit(operation):
+                raise RefusedError(Code.TOO_LARGE, f"{limit}; delete one that is not used")
             _check_not_beyond(checkpoint, head)
             state = self._states[key] = GroupState(checkpoint)
         return state
+
+    def _reached_limit(self, operation: Claim | Reset) -> str:
+        """Describe the limit that a new group would exceed, or return ""."""
+        if operation.counts_by_context and len(self.names(operation.context)) >= GROUPS_MAX:
+            return f"{GROUPS_MAX} groups are the limit of a context"
+        total_max = PARTITION_GROUPS_MAX if operation.counts_by_context else GROUPS_MAX
+        if len(self._states) >= total_max:
+            return f"{total_max} groups are the limit of a partition, for all contexts together"
+        return ""
+
+    def _parking_room(self, state: GroupState) -> int:
+        """Return how many further events a group may park."""
+        total = sum(len(each.parked) for each in self._states.values())
+        return min(PARKED_MAX - len(state.parked), PARTITION_PARKED_MAX - total)
 
     def _delete(self, operation: Delete, state: GroupState | None) -> GroupOutcome:
         if state is None:

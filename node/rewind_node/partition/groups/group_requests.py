@@ -27,6 +27,7 @@ from rewind_cluster.group_records import Claim, Delete, Operation, Replay, Reset
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.group_messages import (
     GROUP_LEASE_US,
+    GROUPS_MAX,
     LISTED_MAX,
     NO_MEMBER,
     SETTLE_TICK_US,
@@ -112,6 +113,11 @@ class GroupRequestHandler:
     def _time_us(self) -> int:
         return max(0, self._now_us() + self._wall_offset_us)
 
+    @property
+    def _counts_by_context(self) -> bool:
+        """Whether all replicas know the limits of level 9. The groups can prove that while this node's map lags."""
+        return self._level >= feature_levels.V0_8 or len(self._index.groups) > GROUPS_MAX
+
     # Requests that members and operators send.
 
     def attend(self, client: Client, message: AttendGroup, partitions: Collection[int]) -> None:
@@ -131,7 +137,13 @@ class GroupRequestHandler:
                 self._fail(client, message, Code.HELD, text)
                 return
         claim = Claim(
-            *key, message.member, message.start, message.max_attempts, from_epoch, message.level >= feature_levels.V0_3
+            *key,
+            message.member,
+            message.start,
+            message.max_attempts,
+            from_epoch,
+            knows_waits=message.level >= feature_levels.V0_3,
+            counts_by_context=self._counts_by_context,
         )
         self._log(client, message, claim)
 
@@ -170,7 +182,7 @@ class GroupRequestHandler:
 
     def reset(self, client: Client, message: ResetGroup) -> None:
         """Log a reset."""
-        self._log(client, message, Reset(message.context, message.group, message.checkpoint))
+        self._log(client, message, Reset(message.context, message.group, message.checkpoint, self._counts_by_context))
 
     def delete(self, client: Client, message: DeleteGroup) -> None:
         """Log the deletion of a group, unless its owner is alive."""

@@ -6,10 +6,11 @@ Partition 0 stores each as the text that the operator typed, so that a later ver
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from rewind_cluster.clock import CLOCK_AHEAD_MAX_US
 from rewind_cluster.errors import InvalidArgumentError
+from rewind_cluster.feature_levels import FIRST, V0_3
 
 REPLICAS_MAX = 7  # Seven replicas survive three simultaneous failures, and each further one slows every append.
 SPREAD_MAX = 8  # Labels in `spread`: more levels than any data centre has.
@@ -20,50 +21,45 @@ DURATION = re.compile(r"([1-9][0-9]{0,5})([smhd])\Z")
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The values of the cluster settings.
-
-    - `replicas`: the replication factor, an odd number.
-    - `replace_after_us`: how long a node may be unresponsive before its replicas are placed elsewhere, None for never.
-    - `spread`: the labels of failure domains, outermost first.
-    - `copy_share`: the percent of a node's time that copying and deleting replicas may take while it serves clients.
-    - `hold_level`: the feature level does not increase.
-    - `balance`: a rebalance is in progress. It starts when a node joins, leaves or changes its labels, and the
-      controller ends it when no move would help.
-    - `clock_lead_us`: how far event timestamps may be ahead of a node's clock before that needs attention.
-    """
+    """The values of the cluster settings, which `SETTINGS` describes. A duration of None means never."""
 
     replicas: int = 3
     replace_after_us: int | None = 30 * UNITS_US["m"]
     spread: tuple[str, ...] = ("zone", "rack", "host")
     copy_share: int = 20
     hold_level: bool = False
+    # It starts when a node joins, leaves or changes its labels, and the controller ends it when no move would help.
     balance: bool = False
-    key_age_us: int | None = None  # Users' keys that are older than this are reported as a health problem.
+    key_age_us: int | None = None
     # The default exceeds what a client's wrong clock can cause.
     clock_lead_us: int | None = CLOCK_AHEAD_MAX_US + 5_000_000
-    backup_max_age_us: int | None = None  # an older backup, or none, needs attention
-    defrag_every_us: int | None = 7 * UNITS_US["d"]  # A node rewrites its database file at most this often.
+    backup_max_age_us: int | None = None
+    defrag_every_us: int | None = 7 * UNITS_US["d"]
 
     def change(self, name: str, value: str) -> "Settings":
         """Return these settings with one changed, or raise `InvalidArgumentError`."""
-        if name not in _FIELDS:
-            raise InvalidArgumentError(f"there is no setting {name!r}; there are {', '.join(_FIELDS)}")
-        field, read = _FIELDS[name]
-        return replace(self, **{field: read(name, value)})
+        if name not in SETTINGS:
+            raise InvalidArgumentError(f"there is no setting {name!r}; there are {', '.join(SETTINGS)}")
+        setting = SETTINGS[name]
+        return replace(self, **{setting.field: setting.parse(name, value)})
 
     def texts(self) -> dict[str, str]:
         """Return the settings that operators can change, formatted as they would type them."""
-        return {
-            "replicas": str(self.replicas),
-            "replace-after": _duration_text(self.replace_after_us),
-            "spread": ",".join(self.spread),
-            "copy-share": f"{self.copy_share}%",
-            "hold-level": "yes" if self.hold_level else "no",
-            "key-age": _duration_text(self.key_age_us),
-            "clock-lead": _duration_text(self.clock_lead_us),
-            "backup-max-age": _duration_text(self.backup_max_age_us),
-            "defrag-every": _duration_text(self.defrag_every_us),
-        }
+        return {name: each.text(getattr(self, each.field)) for name, each in SETTINGS.items() if each.text}
+
+
+class Setting(NamedTuple):
+    """The definition of a setting: its `field` of `Settings`, and its lines in the help of `rewind settings`.
+
+    `parse` gets its name and the typed value. `text` does the reverse, and is None if the setting is not shown.
+    It can be changed from the feature level `level` on, because older nodes stop at a setting that they do not know.
+    """
+
+    field: str
+    parse: Callable[[str, str], Any]
+    text: Callable[[Any], str] | None
+    level: int
+    help: str
 
 
 def _odd_number(name: str, value: str) -> int:
@@ -116,15 +112,37 @@ def _yes_or_no(name: str, value: str) -> bool:
     return value == "yes"
 
 
-_FIELDS: dict[str, tuple[str, Callable[[str, str], Any]]] = {
-    "replicas": ("replicas", _odd_number),
-    "replace-after": ("replace_after_us", _duration_us),
-    "spread": ("spread", _labels),
-    "copy-share": ("copy_share", _percent),
-    "hold-level": ("hold_level", _yes_or_no),
-    "key-age": ("key_age_us", _duration_us),
-    "clock-lead": ("clock_lead_us", _duration_us),
-    "backup-max-age": ("backup_max_age_us", _duration_us),
-    "defrag-every": ("defrag_every_us", _duration_us),
-    "balance": ("balance", _yes_or_no),
-}
+SETTINGS = {
+    "replicas": Setting("replicas", _odd_number, str, FIRST, "of each partition: 1, 3, 5 or 7"),
+    "replace-after": Setting(
+        "replace_after_us", _duration_us, _duration_text, FIRST,
+        "how long a node can be unresponsive before others take\nover its replicas: 30m, 2h, never",
+    ),
+    "spread": Setting(
+        "spread", _labels, ",".join, FIRST,
+        "failure domains: labels in which replicas should differ,\noutermost first: zone,rack,host",
+    ),
+    "copy-share": Setting(
+        "copy_share", _percent, "{}%".format, FIRST,
+        "share of a node's time for copying and deleting replicas\nwhile it has work for clients: 1% to 100%",
+    ),
+    "hold-level": Setting(
+        "hold_level", _yes_or_no, lambda is_held: "yes" if is_held else "no", FIRST,
+        "yes: keep the feature level after an upgrade,\nso that a rollback stays possible",
+    ),
+    "key-age": Setting(
+        "key_age_us", _duration_us, _duration_text, FIRST, "users' keys that are older need attention: 90d, never"
+    ),
+    "clock-lead": Setting(
+        "clock_lead_us", _duration_us, _duration_text, V0_3,
+        "event timestamps that are further ahead of a node's\nclock need attention: 65s, 100d, never",
+    ),
+    "backup-max-age": Setting(
+        "backup_max_age_us", _duration_us, _duration_text, V0_3, "an older backup, or none, needs attention: 1h, never"
+    ),
+    "defrag-every": Setting(
+        "defrag_every_us", _duration_us, _duration_text, V0_3,
+        "a node rewrites its database to remove deleted data\nat most this often: 7d, never",
+    ),
+    "balance": Setting("balance", _yes_or_no, None, FIRST, "no: cancel the rebalancing in progress"),
+}  # fmt: skip

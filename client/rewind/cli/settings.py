@@ -6,27 +6,12 @@ from rewind.cli.cluster_operator import Operation
 from rewind.cli.operations import operate
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import result_console, text_table
+from rewind_cluster.settings import SETTINGS
 
-HELP = """Show the cluster's settings or one value, or change one.
-
-\b
-replicas       of each partition: 1, 3, 5 or 7
-replace-after  how long a node can be unresponsive before others take
-               over its replicas: 30m, 2h, never
-spread         failure domains: labels in which replicas should differ,
-               outermost first: zone,rack,host
-copy-share     share of a node's time for copying and deleting replicas
-               while it has work for clients: 1% to 100%
-hold-level     yes: keep the feature level after an upgrade,
-               so that a rollback stays possible
-key-age        users' keys that are older need attention: 90d, never
-clock-lead     event timestamps that are further ahead of a node's
-               clock need attention: 65s, 100d, never
-backup-max-age an older backup, or none, needs attention: 1h, never
-defrag-every   a node rewrites its database to remove deleted data
-               at most this often: 7d, never
-balance        no: cancel the rebalancing in progress
-"""
+_NAME_WIDTH = 1 + max(map(len, SETTINGS))
+HELP = "Show the cluster's settings or one value, or change one.\n\n\b\n" + "\n".join(
+    name.ljust(_NAME_WIDTH) + setting.help.replace("\n", "\n" + " " * _NAME_WIDTH) for name, setting in SETTINGS.items()
+)
 
 
 @click.command(help=HELP)

@@ -37,10 +37,10 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.layout import Layout, Situation
 from rewind_cluster.planning.obstacles import LEVEL_HELD, level_obstacle, lost_majority
 from rewind_cluster.protocol.nodes import NodeInfo
+from rewind_cluster.settings import SETTINGS
 from rewind_cluster.util.formatting import format_bytes, listed
 
 _STAYING = (NodeState.ACTIVE, NodeState.DRAINED)
-_SETTINGS_OF_V0_3 = ("clock-lead", "backup-max-age", "defrag-every")
 
 
 def changes_for(verb: str, arguments: Mapping[str, Any], situation: Situation) -> list[Change]:
@@ -283,8 +283,8 @@ def _balance(_layout: Layout) -> list[Change]:
 
 def _set(layout: Layout, name: str, value: str) -> list[Change]:
     layout.settings.change(name, value)  # This raises if the value is invalid.
-    if name in _SETTINGS_OF_V0_3 and (obstacle := level_obstacle(layout.situation.map, feature_levels.V0_3)):
-        raise InvalidArgumentError(obstacle)  # Older nodes would stop at a setting that they do not know.
+    if obstacle := level_obstacle(layout.situation.map, SETTINGS[name].level):
+        raise InvalidArgumentError(obstacle)
     return [SettingChange(name, value)]
 
 

@@ -30,6 +30,7 @@ from rewind_node.partition.reads.stream_reader import StoredRuns, StreamReader
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.errors import NotCachedError
 from rewind_node.storage.index import segment_tree, stream_blocks
+from rewind_node.storage.log import position_blocks
 
 SEEDS = range(scaled(4))
 MUCH = 1 << 40
@@ -45,7 +46,8 @@ MODULES = {
     "read_part": stream_reader,
     "packed_chunk": chunks,
     "_row_in": segment_tree,
-    "unpack_position": layout,
+    "unpack_positions": position_blocks,
+    "_split_names": stream_blocks,
     "_decode_range": rows,
     "_decode_chunk": rows,
 }

@@ -2,6 +2,7 @@
 
 import asyncio
 import tempfile
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,7 @@ from rewind_node.storage.base.errors import StorageFailedError, UnknownFormatErr
 from rewind_node.storage.data_directory import FORMAT_VERSION, check_format, read_format
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.index.stream_blocks import ROW, Block, pack_block
+from rewind_node.storage.log.position_blocks import pack_positions, unpack_block
 from rewind_node.storage.log.store import PositionRow, Store
 
 GIVEN = {"name": "n1", "data_dir": "/d", "seeds": "h:1"}
@@ -270,11 +272,14 @@ PAIRS = st.one_of(  # key, value, decoder, expected row
     STREAM_ROWS.map(
         lambda row: (
             *pack_block(BLOCK_KEY, [b"s"], [ROW.pack(*row)], b""),
-            lambda key, value: Block(key, value).rows(0, 1)[0],
+            lambda key, value: next(Block(key, value).rows_after(b"s", 0)),
             row,
         )
     ),
-    POSITION_ROWS.map(lambda row: (*layout.pack_position(1, 1, row), layout.unpack_position, row)),
+    POSITION_ROWS.map(lambda row: (*pack_positions(1, 1, [row])[0], unpack_block, [row])),
+    st.lists(st.integers(1, 0xFFFF), min_size=3, max_size=9, unique=True)
+    .map(lambda ends: [PositionRow(first, stop - first, stop) for first, stop in pairwise(sorted(ends))])
+    .map(lambda rows: (*pack_positions(1, 1, rows, 9)[0], unpack_block, rows)),
     SESSION_ROWS.map(lambda run: (*layout.pack_session_run(1, run), layout.unpack_session_run, run)),
 )
 
@@ -302,8 +307,8 @@ def test_any_corruption_of_a_row_or_its_key_is_detected(pair: Any, data: st.Data
 
 @search(200)
 @given(
-    st.sampled_from([layout.unpack_state, Block, layout.unpack_position, layout.unpack_session_run]),
-    st.binary(max_size=22),
+    st.sampled_from([layout.unpack_state, Block, unpack_block, layout.unpack_session_run]),
+    st.binary(max_size=22) | st.binary(min_size=14, max_size=14),
     st.one_of(st.binary(max_size=60), RAW_VALUES, RAW_VALUES.map(lambda raw: bytes(20) + raw)),
 )
 def test_any_row_with_a_valid_checksum_is_read_or_is_corrupt(unpack: Any, key: bytes, payload: bytes) -> None:

@@ -25,7 +25,7 @@ from node_storage.engines import LmdbMachine, MemoryMachine
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base.errors import AppendOrderError
-from rewind_node.storage.base.layout import U64_MAX, PositionRow
+from rewind_node.storage.base.layout import COMPACT_ROWS, U64_MAX, PositionRow
 from rewind_node.storage.log.store import GroupRow, ReplicaState, SessionRun, Store
 
 STEPS = 40
@@ -97,7 +97,7 @@ class StoreModel(RuleBasedStateMachine):
 
     @rule()
     def raise_format(self) -> None:
-        self.store.raise_format()
+        self.store.raise_format(COMPACT_ROWS)
         if not self.in_pieces:  # the first call commits
             self.in_pieces, self.durable = True, deepcopy(self.model)
 

@@ -14,6 +14,7 @@ from rewind_cluster.names import checksums_of
 from rewind_cluster.records import RecordBatch
 from rewind_node.partition.indexes import stream_index
 from rewind_node.partition.indexes.stream_index import ROWS_AT_ONCE, VERSION_MAX, StreamIndex
+from rewind_node.storage.base.layout import COMPACT_ROWS
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.index import segment_tree, segments, stream_blocks
 from rewind_node.storage.log.store import Store, StreamRow
@@ -85,6 +86,11 @@ class IndexModel(RuleBasedStateMachine):
     def commit(self) -> None:
         self.store.commit()
         self.durable_mark = self.mark
+
+    @rule()
+    def raise_format(self) -> None:
+        self.commit()
+        self.store.raise_format(COMPACT_ROWS)
 
     @rule()
     def crash(self) -> None:

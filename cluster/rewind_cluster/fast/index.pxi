@@ -73,14 +73,38 @@ def deal(list names, list bounds, list buckets):
         buckets[low].append(name)
 
 
+def without_repeats(list names):
+    cdef bytes name, before = b""
+    stored = []
+    for name in names:
+        stored.append(b"" if name == before else name)
+        before = name
+    return stored
+
+
+def split_names(bytes joined):
+    cdef Py_ssize_t place = 0, end
+    cdef bytes name = b""
+    names = []
+    while place <= len(joined):
+        end = find_nul(joined, place, len(joined))
+        if end > place:
+            name = cut(joined, place, end)
+        names.append(name)
+        place = end + 1
+    return names
+
+
 def fill_blocks(Py_ssize_t row_bytes, names, Py_ssize_t room):
-    cdef Py_ssize_t place, size, longest = 0, taken = 0
+    cdef Py_ssize_t place, size, longest = 0, taken = 0, further_names = 1
     for name in names:
         longest = max(longest, len(name))
+        if not len(name):
+            further_names = 2
     ends = []
     for place, name in enumerate(names):
         size = len(name) + row_bytes
-        if taken and taken + size > room - longest:
+        if taken and taken + size > room - further_names * longest:
             ends.append(place)
             taken = 0
         taken += size

@@ -50,11 +50,14 @@ cdef class BlockCursor:
         for _ in range(count):
             expect(place <= end)
             name_end = find_nul(value, place, end)
-            expect(compare_slices(value, last_at, last_end, value, place, name_end) <= 0)
-            order = compare_slices(value, place, name_end, self.name, 0, len(self.name))
+            if name_end > place:  # An empty name stands for the one before it.
+                expect(compare_slices(value, last_at, last_end, value, place, name_end) <= 0)
+                order = compare_slices(value, place, name_end, self.name, 0, len(self.name))
+                last_at, last_end = place, name_end
+            expect(last_end > 0)
             self.start += ROW_BYTES * (order < 0)
             self.stop += ROW_BYTES * (order <= 0)
-            last_at, last_end, place = place, name_end, name_end + 1
+            place = name_end + 1
         self.may_continue = order <= 0
         return expect(count > 0 and place == end + 1)
 

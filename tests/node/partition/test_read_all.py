@@ -258,14 +258,15 @@ def test_corrupt_data_is_never_served(cluster, client, partition):
 
 
 @pytest.mark.slow
-def test_a_missing_position_row_is_corruption_and_not_a_gap_in_the_result(cluster, client, partition):
+def test_a_missing_position_row_is_corruption_and_not_a_gap_in_the_result(cluster, client, partition, monkeypatch):
+    monkeypatch.setattr("rewind_node.storage.log.position_blocks.BLOCK_ROWS_MAX", 2)
     expected = fill(client, partition, 6)
     cluster.turns(12_000)
     leader = cluster.await_leader(partition)
     victim = next(host for host in cluster.hosts if host is not leader)
     client.hello(victim)
     keys = [key for key, _ in victim.engine.scan("positions", b"", b"\xff" * 300)]
-    victim.engine.delete("positions", [keys[2]])
+    victim.engine.delete("positions", [keys[1]])
 
     fields = (partition, 1, 0, 4096, 1 << 20, None, "", False, False, 0, client.deadline_us)
     answer, _ = client.ask(victim, ReadAll, *fields)
@@ -276,7 +277,7 @@ def test_a_missing_position_row_is_corruption_and_not_a_gap_in_the_result(cluste
     )
     client.hello(victim)
 
-    assert len(keys) == 6
+    assert len(keys) == 3
     assert isinstance(answer, Failed)
     assert plain(read_all(client, victim, partition, fresh=False)) == expected
 

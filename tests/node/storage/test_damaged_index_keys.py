@@ -13,6 +13,7 @@ from rewind_node.storage.base.errors import CorruptKeyError
 from rewind_node.storage.base.layout import U16
 from rewind_node.storage.engine import defrag
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
+from rewind_node.storage.log.position_blocks import pack_positions
 from rewind_node.storage.log.store import GroupRow, MarkRow, PositionRow, ReplicaState, SessionRun, Store
 
 PARTITIONS = (1, 2, 3)
@@ -24,7 +25,7 @@ STATE = ReplicaState(1, 1, 1, ROWS, b"", 0, b"", 0)
 
 
 def position(partition: int, number: int) -> tuple[bytes, bytes]:
-    return layout.pack_position(partition, 1, PositionRow(number, 1, number))
+    return pack_positions(partition, 1, [PositionRow(number, 1, number)])[0]
 
 
 def session(partition: int, number: int) -> tuple[bytes, bytes]:

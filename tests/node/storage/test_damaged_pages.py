@@ -19,6 +19,7 @@ from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.engine.lmdb_pages import BRANCH, NODE, PAGE_HEAD, PAGE_HEADER_BYTES
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.dropping import remaining_ranges
+from rewind_node.storage.log.position_blocks import pack_positions
 from rewind_node.storage.log.store import PositionRow, ReplicaState, Store
 
 PARTITION = 1
@@ -82,7 +83,7 @@ def test_a_replica_one_of_whose_pages_cannot_be_found_is_given_up(
     store = filled(Store(LmdbEngine.open(tmp_path)), entries)
     store.engine.close()
     in_log = (U64.pack(150), entries[149].data)
-    lead_astray(tmp_path, in_log if table == "log:1" else layout.pack_position(PARTITION, 1, POSITIONS[500]))
+    lead_astray(tmp_path, in_log if table == "log:1" else pack_positions(PARTITION, 1, [POSITIONS[500]])[0])
     store = Store(LmdbEngine.open(tmp_path))
 
     repair = repaired(Repair(store, PARTITION, "damaged"), entries)
@@ -188,7 +189,7 @@ def test_a_defragmentation_leaves_out_what_a_corrupt_page_keeps_from_being_delet
         store.put_positions(neighbour, 1, POSITIONS)
     filled(store, entries).engine.close()
     in_log = (U64.pack(150), entries[149].data)
-    lead_astray(tmp_path, in_log if table == "log:1" else layout.pack_position(PARTITION, 1, POSITIONS[500]))
+    lead_astray(tmp_path, in_log if table == "log:1" else pack_positions(PARTITION, 1, [POSITIONS[500]])[0])
     store = Store(LmdbEngine.open(tmp_path))
     with pytest.raises(DamagedError):
         any(store.drop_partition(PARTITION, slice_bytes) for _ in range(1000))

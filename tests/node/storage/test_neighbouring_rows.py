@@ -9,6 +9,7 @@ from long_runs import scaled
 from rewind_node.storage.base import layout
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.log.log_pieces import KEY
+from rewind_node.storage.log.position_blocks import pack_positions
 from rewind_node.storage.log.store import PositionRow, ReplicaState, Store
 
 PARTITIONS = (1, 2, 3)
@@ -17,7 +18,7 @@ PIECE_HEAD = struct.pack("<HH", 1, KEY.size)  # LMDB's flags and key length of a
 OPERATIONS = {
     "compact": lambda store, partition, entries: store.rewrite_entries(partition, entries),
     "truncate": lambda store, partition, _: store.truncate(partition, 1),
-    "expire": lambda store, partition, _: store.delete_positions(partition, 1, 0, 1000),
+    "expire": lambda store, partition, _: store.delete_positions(partition, 1, 1000),
     "repair": lambda store, partition, _: store.drop_indexes(partition, 1000),
     "drop": lambda store, partition, _: store.drop_partition(partition, 1 << 30),
 }
@@ -65,7 +66,7 @@ def test_maintenance_changes_the_same_rows_as_without_a_neighbours_flipped_key(t
     for _ in range(ROUNDS):
         partition, neighbour = random.sample(PARTITIONS, 2)
         piece, number = KEY.pack(neighbour, random.randint(1, 3), random.randrange(3)), random.randint(1, 9)
-        key, value = layout.pack_position(neighbour, 1, PositionRow(number, 1, number))
+        key, value = pack_positions(neighbour, 1, [PositionRow(number, 1, number)])[0]
         assert PIECE_HEAD + piece in intact
         assert key + value in intact
         corrupt = intact.replace(PIECE_HEAD + piece, PIECE_HEAD + flipped(piece, random))
@@ -77,7 +78,7 @@ def test_maintenance_changes_the_same_rows_as_without_a_neighbours_flipped_key(t
 @pytest.mark.usefixtures("entries")
 @pytest.mark.parametrize("number", range(2, 9))
 def test_a_neighbours_row_whose_key_cannot_be_restored_stays_for_its_replica_to_find(tmp_path, number):
-    file, (key, value) = tmp_path / "data.mdb", layout.pack_position(2, 1, PositionRow(number, 1, number))
+    file, (key, value) = tmp_path / "data.mdb", pack_positions(2, 1, [PositionRow(number, 1, number)])[0]
     file.write_bytes(file.read_bytes().replace(key + value, bytes(len(key)) + value))
     store = Store(LmdbEngine.open(tmp_path))
     before = values_of(store, layout.POSITIONS)

@@ -3,13 +3,15 @@
 import json
 import tarfile
 from collections import Counter
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from rewind_cluster.entry import Entry, EntryKind
+from rewind_node.storage.base.layout import COMPACT_ROWS
 from rewind_node.storage.data_directory import DataDirectory, read_format
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import PositionRow, Store
 from rewind_node.tools.dump.dump import dump
 
 RELEASED = Path(__file__).parents[2] / "processes" / "released"
@@ -35,12 +37,30 @@ def large(after: Entry) -> Entry:
     )
 
 
-@pytest.mark.parametrize("archive", ARCHIVES, ids=[archive.name for archive in ARCHIVES])
-def test_released_data_opens_whole_before_and_after_pieces_begin(tmp_path: Path, archive: Path) -> None:
+def unpacked(archive: Path, tmp_path: Path) -> Path:
     with tarfile.open(archive) as packed:
         packed.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian's Python 3.11.2 has none
         packed.extractall(tmp_path)  # noqa: S202 - our own
     (path,) = (each for each in tmp_path.iterdir() if each.is_dir())
+    return path
+
+
+@pytest.mark.parametrize("archive", ARCHIVES, ids=[archive.name for archive in ARCHIVES])
+def test_released_positions_are_continued_in_blocks(tmp_path: Path, archive: Path) -> None:
+    with closing(DataDirectory.open(unpacked(archive, tmp_path))) as directory:
+        store = directory.store
+        old = [*store.position_rows(1, 1, 0)]
+        new = [PositionRow(old[-1].last_position + step, 1, old[-1].index + step) for step in range(1, 40)]
+
+        store.raise_format(COMPACT_ROWS)
+        store.put_positions(1, 1, new)
+
+        assert [*store.position_rows(1, 1, 0)] == old + new
+
+
+@pytest.mark.parametrize("archive", ARCHIVES, ids=[archive.name for archive in ARCHIVES])
+def test_released_data_opens_whole_before_and_after_pieces_begin(tmp_path: Path, archive: Path) -> None:
+    path = unpacked(archive, tmp_path)
     directory = DataDirectory.open(path)
     formats = [read_format(directory.store.engine)]
     logs = logs_of(directory.store)
@@ -60,7 +80,7 @@ def test_released_data_opens_whole_before_and_after_pieces_begin(tmp_path: Path,
     lines: list[str] = []
     dump(path, lines.append)
 
-    assert formats == {"0.1.0.tar.xz": [3, 4], "0.3.0.tar.xz": [5, 5], "0.4.0.tar.xz": [6, 6]}[archive.name]
+    assert formats == {"0.1.0": [3, 4], "0.3.0": [5, 5], "0.4.0": [6, 6], "0.7.0": [8, 8]}[archive.name[:5]]
     assert again == logs
     kinds = Counter(json.loads(line)["kind"] for line in lines)
     assert kinds == {"state": len(logs), "entry": sum(map(len, logs.values()))}

@@ -10,7 +10,7 @@ from node_storage.segments import put_segment, run_of, segments_of
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import PAIRS
 from rewind_cluster.names import STREAM_BYTES_MAX, checksums_of
-from rewind_node.storage.base.layout import FILTERS, SEGMENTS, STREAMS, U64_MAX
+from rewind_node.storage.base.layout import COMPACT_ROWS, FILTERS, SEGMENTS, STREAMS, U64_MAX
 from rewind_node.storage.base.tables import KEY_BYTES_MAX, Tables
 from rewind_node.storage.index import stream_blocks
 from rewind_node.storage.index.segment_catalogue import SEGMENT_NUMBER_MAX
@@ -420,3 +420,42 @@ def test_segment_numbers_start_over_after_the_highest_and_skip_those_in_use(stor
         if version > 4:
             merge(restarted)
         assert versions(segments_of(store, applied=version), "s") == list(range(1, version + 1))
+
+
+@pytest.mark.parametrize("length", [40, STREAM_BYTES_MAX])
+def test_from_format_9_on_a_block_has_a_name_once_and_still_fits_a_page(store: Store, length: int) -> None:
+    names, segments = [letter * length for letter in "xyz"], segments_of(store)
+
+    def put(number: int) -> None:
+        put_segment(segments, dict.fromkeys(names, run_of(1 + 40 * number, 40)), through=1 + number)
+
+    def most_copies() -> int:
+        values = store.engine.values(STREAMS, b"\0", 1000)
+        assert max(map(len, values)) <= stream_blocks.VALUE_BYTES_MAX
+        return max(value.count(name.encode()) for value in values for name in names)
+
+    store.raise_format(COMPACT_ROWS - 1)
+    put(0)
+    assert most_copies() > 10
+    store.raise_format(COMPACT_ROWS)
+    for number in range(1, MERGED_AT_ONCE):
+        put(number)
+    while segments.needs_merge:
+        segments.merge(1000)
+
+    assert most_copies() == 2  # The second is in the key of the next block.
+    assert segments.names(1, "", None, 9) == names
+    for name in names:
+        assert [row.first_version for row in segments.rows(1, name, 7, reverse=False)] == [*range(8, 321)]
+        assert [row.first_version for row in segments.rows(1, name, 300, reverse=True)] == [*range(300, 0, -1)]
+        assert segments.row_at(1, name, 200).first_version == 200
+
+
+def test_a_block_that_omits_its_first_name_is_corrupt(store: Store) -> None:
+    segments, rows = segments_of(store), run_of(1, 2)
+    put_segment(segments, {"s": rows}, through=2)
+    key, _ = store.engine.last(STREAMS)
+    store.engine.put(STREAMS, [stream_blocks.pack_block(key, [b"", b"s"], [ROW.pack(*row) for row in rows], b"")])
+
+    with pytest.raises(DamagedError):
+        segments.row_at(1, "s", 1)

@@ -2,7 +2,7 @@
 
 Each archive in `released/` has a repository, and that version's export of the same events. The full backup has twelve
 events with the plain metadata key `$tags`, or from 0.4.0 on some with tags instead. The increment has an erasure, a
-truncation and a mark.
+truncation and a mark, and from 0.7.0 on an erased field.
 """
 
 import subprocess

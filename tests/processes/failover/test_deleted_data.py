@@ -19,7 +19,8 @@ from rewind import NewEvent
 from rewind_cluster.backups.chains import chains_in
 from rewind_cluster.backups.reader import BackupFile
 from rewind_cluster.backups.urls import open_repository
-from rewind_node.storage.base.layout import ERASED_FIELDS
+from rewind_cluster.feature_levels import V0_8
+from rewind_node.storage.base.layout import COMPACT_ROWS
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.log.store import Store
 
@@ -176,7 +177,7 @@ def test_erased_fields_leave_all_files_backups_and_copies_and_the_other_values_s
         found = len(directories), backup_has_word(repository, value), value.decode() in repr(rows)
         assert found == ((3, True, True) if value in kept else (0, False, False))
     assert (undone["kind"], len(undone["fields"])) == ("erase_fields", 4)
-    assert restore("whole")[1] == restore("split", "--split", "2")[1] == ERASED_FIELDS
+    assert restore("whole")[1] == restore("split", "--split", "2")[1] == COMPACT_ROWS
     cluster.stop()
     assert_restorable(make_cluster(nodes=1, name="restored"), repository, expected)
 
@@ -227,7 +228,7 @@ def test_events_that_a_released_version_wrote_leave_all_files_after_the_upgrade(
         ]
 
 
-@pytest.mark.parametrize(("table", "byte", "bit"), [("positions", -1, 4), ("pieces", -1, 6), ("pieces", 1, 1)])
+@pytest.mark.parametrize(("table", "byte", "bit"), [("positions", -1, 6), ("pieces", -1, 6), ("pieces", 1, 1)])
 def test_a_corrupt_key_that_no_reader_needs_does_not_keep_deleted_data_on_the_disk(make_cluster, table, byte, bit):
     cluster = make_cluster(nodes=1, partitions=1, program=(sys.executable, "-P", "-c", NODE_WITH_SHORT_DELAYS))
     with rewind.connect(cluster.serve().url, timeout=60) as store:
@@ -235,10 +236,13 @@ def test_a_corrupt_key_that_no_reader_needs_does_not_keep_deleted_data_on_the_di
         store.append("first", NewEvent("Tagged", b"", tags=["any"]))
         for number in range(60):
             store.append(f"stream-{number}", NewEvent("Public", bytes(14_000)))
+        for _ in range(100):  # The positions then have several blocks.
+            store.append("small", NewEvent("Small", b""))
+        eventually(lambda: cluster.status()["level"] >= V0_8, "the cluster has its level")
     cluster.stop()
     file = cluster.nodes[0].directory / "shard-0" / "data.mdb"
     with closing(LmdbEngine.open(file.parent)) as engine:
-        key, _ = engine.run(table, b"", 32)[-1]
+        key, _ = engine.run(table, b"", 32 if table == "pieces" else 2)[-1]
     corrupt = bytearray(key)
     corrupt[byte] ^= 1 << bit
     # LMDB stores the key's length before it. That distinguishes it from the copy that ends a piece's value.

@@ -25,8 +25,9 @@ from rewind_cluster.protocol.client_messages import ChunkRow, pack_chunk
 from rewind_cluster.protocol.ranges import EventRow, pack_row, pack_rows
 from rewind_cluster.records import VERSION_MAX, pack_record
 from rewind_cluster.tags import join_tags
-from rewind_node.storage.base.layout import PositionRow, pack_position
+from rewind_node.storage.base.layout import PositionRow
 from rewind_node.storage.index.stream_blocks import ROW
+from rewind_node.storage.log.position_blocks import pack_positions
 
 ODD_ARGUMENTS = (
     None,
@@ -205,6 +206,8 @@ CALLS: dict[str, st.SearchStrategy[tuple[Any, ...]]] = {
     "_put_first_rows": st.builds(lambda a, b, c: (a, b, *c), TABLES, TABLES, with_one_each(some(PLAIN, 9), KEYS)),
     "_forget_heads": st.tuples(st.dictionaries(PLAIN, st.integers(1, 2)), exactly(2, PLAIN), st.just([1, 2])),
     "_deal": st.tuples(some(NAMES, 9), st.lists(NAMES, max_size=4).map(sorted), st.just([[], [], [], [], []])),
+    "without_repeats": st.tuples(st.lists(st.sampled_from([b"a", b"ab", b"b"]))),
+    "_split_names": st.tuples(st.lists(st.binary(max_size=2)).map(b"\0".join)),
     "_fill_blocks": st.tuples(st.lists(st.binary(max_size=2)), st.integers(0, 5).map(lambda rows: 30 * rows)),
     "_join_items": with_one_each(some(KEYS), ROWS).map(lambda drawn: (drawn[0], b"".join(drawn[1]))),
     "split_items": st.tuples(some(st.binary() | st.binary(min_size=ROW.size))),
@@ -227,7 +230,12 @@ CALLS: dict[str, st.SearchStrategy[tuple[Any, ...]]] = {
     "_take_until": st.tuples(some(NAMES), st.sampled_from([now_ns, int]), st.sampled_from([0, 1, 1 << 62])),
     "read_part": stored_parts(),
     "decode": stored_parts().map(lambda drawn: (Entry, drawn[0])),
-    "unpack_position": st.builds(PositionRow, NUMBERS, CHECKSUMS, NUMBERS).map(lambda row: pack_position(1, 2, row)),
+    "unpack_positions": st.builds(
+        lambda first, last, row: (first, last, *pack_positions(1, 2, [row])[0]),
+        NUMBERS,
+        NUMBERS,
+        st.builds(PositionRow, NUMBERS, CHECKSUMS, NUMBERS),
+    ),
     "_decode_range": rows_with_events().map(lambda drawn: range_call(*drawn)),
     "_decode_chunk": st.builds(chunk_call, NUMBERS, NUMBERS, NUMBERS, events(1, DATAS) | events(2, KEYS)),
 }
@@ -254,6 +262,8 @@ USUAL: dict[str, tuple[Any, ...]] = {
     "_put_first_rows": ({"a": b"1"}, {"b": b"2"}, ["a", "b", "c", "c"], [b"3", b"4", b"5", b"6"]),
     "_forget_heads": ({"a": 1, "b": 3}, ["a", "b", "c"], [1, 2, 1]),
     "_deal": (["a", "b", "c"], ["b"], [[], []]),
+    "without_repeats": ([b"a", b"a", b"b"],),
+    "_split_names": (b"first\0\0second\0third\0\0",),
     "_fill_blocks": ([b"a", b"b", b"c"], 61),
     "_join_items": ([b"a", b"b"], bytes(range(2 * ROW.size))),
     "split_items": ([b"a\0" + bytes(range(ROW.size))],),
@@ -269,7 +279,7 @@ USUAL: dict[str, tuple[Any, ...]] = {
     "_take_until": (["a", "b"], now_ns, 1 << 62),
     "read_part": (*stored(STORED_RUN, STORED_EVENTS), "a", 3, 1),
     "decode": (Entry, stored(STORED_RUN, STORED_EVENTS)[0]),
-    "unpack_position": pack_position(1, 2, PositionRow(3, 4, 5)),
+    "unpack_positions": (6, 9, *pack_positions(1, 2, [PositionRow(3 * n, 3, 5 * n) for n in range(1, 5)], 4)[0]),
     "_decode_range": range_call(3, EventRow(10, 20, None, ["a"], [5], [2], b""), _EVENTS),
     "_decode_chunk": chunk_call(5, 10, 20, _EVENTS),
 }

@@ -26,7 +26,10 @@ METADATAS = (
 
 
 class StoredLog:
-    """Partition 1 of a store, with the contexts 1 and 2. The later half of each index is in memory."""
+    """Partition 1 of a store, with the contexts 1 and 2. The later half of each index is in memory.
+
+    Odd seeds have the index layout of data format 9, and even ones that of earlier formats.
+    """
 
     def __init__(
         self,
@@ -38,7 +41,7 @@ class StoredLog:
     ) -> None:
         self.chance, self._sizes, self._splits = random.Random(seed), sizes, splits
         self.store = Store(MemoryEngine())
-        self.store.raise_format(layout.LEVEL_5_RECORDS)
+        self.store.raise_format(layout.COMPACT_ROWS if seed % 2 else layout.LEVEL_5_RECORDS)
         self.store.create_partition(1)
         self.index = EventIndex(1, self.store, 0)
         self.originals = [self._index_new_entry(number) for number in range(1, length // 2)]

@@ -11,7 +11,7 @@ Rows = Mapping[str, Sequence[StreamRow]]
 
 def segments_of(store: Store, applied: int = 0, partition: int = 1) -> StreamSegments:
     """Return a partition's segments as loaded at startup, for the applied index `applied`."""
-    return StreamSegments(partition, store.engine, applied)
+    return StreamSegments(partition, store, applied)
 
 
 def put_segment(segments: StreamSegments, rows: Rows, *, context: int = 1, through: int, slice_rows: int = 50) -> None:

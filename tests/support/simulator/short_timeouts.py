@@ -24,6 +24,7 @@ from rewind_node.partition.indexes import deletion_table, position_index
 from rewind_node.placement import controller, leader_transfer, replica_lifecycle, replica_progress
 from rewind_node.state import failure_detector
 from rewind_node.storage.index import segment_catalogue
+from rewind_node.storage.log import position_blocks
 
 SHORT_US: tuple[tuple[ModuleType, str, int], ...] = (
     (failure_detector, "SILENT_US", 2_500_000),
@@ -42,6 +43,7 @@ SMALL_COMPACTIONS: tuple[tuple[ModuleType, str, int], ...] = (
     (compaction, "DELETIONS_MAX", 3),
     (compaction, "TARGETS_MAX", 4),
     (compaction, "NEARBY_ENTRIES", 2),
+    (position_blocks, "BLOCK_ROWS_MAX", 4),
 )
 # Waits that only cost time in short runs. There, sessions also pass between contexts, and retention takes many slices.
 SHORT_RUN_US = (

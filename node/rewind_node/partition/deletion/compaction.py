@@ -170,7 +170,7 @@ class Compaction:
         while rows := (yield from self._when_cached(self._position_rows, context, position, watermark.position)):
             yield from self._rewrite_all(row.index for row in rows)
             position = reached = rows[-1].last_position
-            self._store.delete_positions(self._partition, context, 0, self._row_at(context, reached).first_position)
+            self._store.delete_positions(self._partition, context, self._row_at(context, reached).first_position)
         if reached < watermark.position:
             raise self._hole(context, reached + 1)
 
@@ -189,8 +189,8 @@ class Compaction:
         return reached
 
     def _row_at(self, context: int, position: int) -> PositionRow:
-        """Return the last stored row that begins at or before a position."""
-        row = next(self._store.position_rows(self._partition, context, position, reverse=True), None)
+        """Return the stored row that holds a position."""
+        row = self._store.position_row(self._partition, context, position)
         if row is None:
             raise self._hole(context, position)
         return row
@@ -303,9 +303,7 @@ class Compaction:
         store, partition, context, rows = self._store, self._partition, entry.context, self._mergeable_rows(entry)
         first, count = min(row.first_position for row in rows), sum(row.count for row in rows)
         if len(rows) > 1 and count <= ROW_POSITIONS_MAX:
-            with store.engine.atomically():
-                store.delete_positions(partition, context, first, first + count)
-                store.put_positions(partition, context, [PositionRow(first, count, max(row.index for row in rows))])
+            store.merge_positions(partition, context, PositionRow(first, count, max(row.index for row in rows)))
 
     def _mergeable_rows(self, entry: Entry) -> list[PositionRow]:
         """Return an entry's row, and the adjacent rows that lead to gaps."""
@@ -313,10 +311,9 @@ class Compaction:
         own = self._row_at(context, entry.first_position)
         rows = [own]
         for position in (own.first_position - 1, own.last_position + 1):
-            row = next(store.position_rows(partition, context, position, reverse=True), None)
-            is_adjacent = row is not None and row.first_position <= position <= row.last_position
+            row = store.position_row(partition, context, position)
             # An entry whose first position is 0 is a gap.
-            if row is not None and is_adjacent and not store.entry_position_and_timestamp(partition, row.index)[0]:
+            if row is not None and not store.entry_position_and_timestamp(partition, row.index)[0]:
                 rows.append(row)
         return rows
 

@@ -30,8 +30,8 @@ def watermark_up_to(index: EventIndex, store: Store, context: int, position: int
     """Return the watermark for the entries that lie wholly at or below `position`, or None if it would not advance."""
     expired = index.deletions.watermark(context).position
     while position > expired:
-        row = next(index.positions.rows(context, position, reverse=True), None)
-        if row is None or not row.first_position <= position <= row.last_position:
+        row = index.positions.row_at(context, position)
+        if row is None:
             raise DamagedError(f"context {context} has a hole at position {position} of partition {index.partition}")
         if position == row.last_position:
             first_position, timestamp = store.entry_position_and_timestamp(index.partition, row.index)

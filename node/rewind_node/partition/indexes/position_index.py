@@ -66,6 +66,14 @@ class PositionIndex:
             pass
         return {context: position for context in sorted(self.known_heads) if (position := self.known_heads[context])}
 
+    def row_at(self, context: int, position: int) -> PositionRow | None:
+        """Return the row that holds a position, or None."""
+        for rows in (self._fresh.get(context), self._frozen.get(context)):
+            if rows and rows[0].first_position <= position:
+                row = rows[bisect_right(rows, position, key=_first_position) - 1]
+                return row if position <= row.last_position else None
+        return self._store.position_row(self._partition, context, position)
+
     def rows(self, context: int, after: int, *, reverse: bool) -> Iterator[PositionRow]:
         """Yield a context's rows.
 

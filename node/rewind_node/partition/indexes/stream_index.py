@@ -179,7 +179,7 @@ class StreamIndex:
         self.has_waited = False  # whether the checkpoint in progress has had to wait for the disk
         self._engine = store.engine
         self.deletions = DeletionTable(partition, store)
-        self.segments = StreamSegments(partition, store.engine, applied, self._pruning)
+        self.segments = StreamSegments(partition, store, applied, self._pruning)
         self._watermarks = self.deletions.watermarks  # the same dictionary, kept for the hot path
         self._fresh: dict[int, Table] = {}  # context → the rows applied since the last checkpoint began
         self._frozen: dict[int, Table] = {}

@@ -393,8 +393,8 @@ def _unpack_one_run(data: bytes, row: StreamRow) -> Runs:
 
 
 def _row_of(index: EventIndex, context: int, position: int) -> PositionRow:
-    row = next(index.positions.rows(context, position, reverse=True), None)
-    if row is None or not row.first_position <= position <= row.last_position:
+    row = index.positions.row_at(context, position)
+    if row is None:
         raise _hole(index, context, position)
     return row
 

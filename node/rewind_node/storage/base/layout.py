@@ -13,7 +13,7 @@
     filters    partition 2, context 4, segment 4,        a piece of the segment's filter
                piece 4
     segments   partition 2, context 4, segment 4         row count 8, index of the last entry covered 8
-    positions  partition 2, context 4, first position 8  index 8, count 4
+    positions  partition 2, context 4, first position 8  a block of rows, see `rewind_node.storage.log.position_blocks`
     sessions   partition 2, session 8, first sequence 8  count 4, index 8, offset 4, low 8, answer in msgpack
     groups     partition 2, context 4, group in ASCII    the group's state, see `partition.applied.group_state`
     marks      partition 2, context 4, mark in UTF-8     value 8
@@ -39,7 +39,6 @@ import msgpack
 import msgspec
 
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.fast import native_fast_path
 
 NODE = "node"
 RAFT = "raft"
@@ -80,7 +79,6 @@ SESSION_KEY = Struct(">HQQ")
 CHECKSUM = Struct(">I")
 STATE = Struct(">QQQQQQI")
 _HAS_COMPACTED = 1 << 31  # A state without it has the layout that older versions read.
-POSITION_ROW = Struct(">QI")
 SNAPSHOT_ROW = Struct(">QQQQQQ")
 RUN_HEAD = Struct(">IQIQ")
 
@@ -287,19 +285,6 @@ def unpack_state(key: bytes, value: bytes) -> ReplicaState:
         replica, term, vote, applied=applied, membership=membership, membership_index=membership_index,
         previous_membership=previous, previous_index=previous_index, compacted=compacted,
     )  # fmt: skip
-
-
-def pack_position(partition: int, context: int, row: PositionRow) -> tuple[bytes, bytes]:
-    """Return key and value of a row of positions."""
-    key = CONTEXT_KEY.pack(partition, context) + U64.pack(row.first_position)
-    return key, seal(key, POSITION_ROW.pack(row.index, row.count))
-
-
-@native_fast_path(PositionRow)
-def unpack_position(key: bytes, value: bytes) -> PositionRow:
-    """Return a row of positions, or raise `DamagedError`."""
-    index, count = _unpack(POSITION_ROW, POSITIONS, key, unseal(POSITIONS, key, value))
-    return PositionRow(int.from_bytes(key[-U64.size :]), count, index)
 
 
 def session_key(partition: int, session: int, first_sequence: int) -> bytes:

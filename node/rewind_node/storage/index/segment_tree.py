@@ -13,7 +13,6 @@ Under retention a segment is dropped whole once its last entry has expired, and 
 events. An expired stream and a new one that reuses its name may both have rows here, but never in the same segment.
 """
 
-from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from heapq import merge as in_order
 from itertools import chain, groupby, islice
@@ -30,6 +29,7 @@ from rewind_node.storage.base.tables import Tables, are_cached
 from rewind_node.storage.index.segment_catalogue import Catalogue
 from rewind_node.storage.index.segments import Blocks, Merge, Prune, Segment, SegmentWriter
 from rewind_node.storage.index.stream_blocks import LOWEST_STREAM, Block, row_key, suspects
+from rewind_node.storage.log.store import Store
 
 # So many segments of one level are merged. A row is then rewritten once for each power of eight, and looking up a new
 # stream checks the filters of about four segments per level.
@@ -37,7 +37,6 @@ MERGED_AT_ONCE = 8
 STEP_COST = 8  # A compaction step costs at least as much as this many rows, because it writes a page or two.
 DELETED_AT_ONCE = 64  # Blocks or filter pieces per deletion slice.
 OWED_ROWS_MAX = 4096  # After a wait for the disk, a merge makes up for so many rows, which takes a few milliseconds.
-_LAST_VERSION = attrgetter("last_version")
 _FILTER = attrgetter("filter")
 
 
@@ -49,15 +48,16 @@ class StreamSegments:
     """
 
     def __init__(
-        self, partition: int, engine: Tables, applied: int, pruning: Callable[[int], Prune | None] = lambda _: None
+        self, partition: int, store: Store, applied: int, pruning: Callable[[int], Prune | None] = lambda _: None
     ) -> None:
         # The deletions up to this index were carried out in the log, so their rows are not needed. The compactor sets
         # it, and the functions that `pruning` returns read it.
         self.compacted = 0
         self._pruning = pruning
         self._expired: dict[int, int] = {}
-        self._engine = engine
-        self._catalogue = Catalogue(partition, engine, applied)
+        self._store = store
+        self._engine = store.engine
+        self._catalogue = Catalogue(partition, store.engine, applied)
         self._merging: tuple[int, Merge] | None = None  # The merge in progress, with its context.
         self._owed_rows = 0
         self._last_rows: dict[tuple[int, str], StreamRow | None] = {}  # They hold until the set of segments changes.
@@ -154,18 +154,17 @@ class StreamSegments:
         found: tuple[bytes, Block] | None = blocks.holding(row_key(name, after))
         while found is not None:
             _, block = found
-            rows = block.rows(*block.row_range(name))
-            yield rows[bisect_right(rows, after, key=_LAST_VERSION) :] if after else rows
+            yield block.rows_after(name, after)
             # The stream can continue in the next block only if no later name follows it in this one.
-            found = blocks.after(block) if block.names[-1] <= name else None
+            found = blocks.after(block) if block.last_name() <= name else None
 
     def _rows_reversed(self, segment: Segment, name: bytes, after: int) -> Iterator[Iterable[StreamRow]]:
         blocks = self._blocks(segment)
         found: tuple[bytes, Block] | None = blocks.holding(row_key(name, after))
         while found is not None:
             key, block = found
-            yield [row for row in reversed(block.rows(*block.row_range(name))) if row.first_version <= after]
-            found = blocks.before(key) if block.names[0] >= name else None
+            yield block.rows_back_from(name, after)
+            found = blocks.before(key) if block.first_name() >= name else None
 
     def names(self, context: int, prefix: str, after: str | None, count_max: int) -> list[str]:
         """Return up to `count_max` streams that start with `prefix` and sort after `after`, in bytewise order."""
@@ -184,13 +183,13 @@ class StreamSegments:
         found: tuple[bytes, Block] | None = blocks.holding(start)
         while found is not None:
             key, block = found
-            for name, _ in groupby(block.names):
+            for name, _ in groupby(block.names()):
                 if name >= start:
                     if not name.startswith(prefix):
                         return
                     yield name
-            last = block.names[-1]
-            if block.names[0] == last:  # The stream may fill many blocks, so skip to the one with its last row.
+            last = block.last_name()
+            if block.first_name() == last:  # The stream may fill many blocks, so skip to the one with its last row.
                 further = blocks.holding(row_key(last, layout.U64_MAX))
                 found = further if further[0] > key else blocks.after(block)
             else:
@@ -200,7 +199,7 @@ class StreamSegments:
 
     def writer(self, context: int, rows: int) -> SegmentWriter:
         """Begin a segment that will have `rows` rows."""
-        return SegmentWriter(self._engine, self._catalogue.new_key(context, self._garbage), rows)
+        return SegmentWriter(self._store, self._catalogue.new_key(context, self._garbage), rows)
 
     def publish(self, writers: Sequence[tuple[int, SegmentWriter]], applied: int) -> None:
         """Make written segments live, each in its context. They cover the entries up to `applied`."""
@@ -257,7 +256,7 @@ class StreamSegments:
         first = _first_to_merge(segments)
         if first is not None:
             key = self._catalogue.new_key(context, self._garbage)
-            self._merging = context, Merge(self._engine, segments[first:], key, self._pruning(context))
+            self._merging = context, Merge(self._store, segments[first:], key, self._pruning(context))
 
     def _finish_merge(self, context: int, merge: Merge) -> None:
         merged = merge.segment
@@ -291,7 +290,7 @@ class StreamSegments:
 @native_fast_path(StreamRow, layout.STREAMS)
 def _row_in(engine: Tables, segment: bytes, name: bytes, version: int) -> StreamRow | None:
     _, block = Blocks(engine, segment).holding(row_key(name, version))
-    return block.row_at(name, version)
+    return next(block.rows_back_from(name, version), None)
 
 
 def _first_to_merge(segments: Sequence[Segment]) -> int | None:

@@ -28,7 +28,9 @@ from rewind_node.storage.index.stream_blocks import (
     key_of,
     pack_block,
     split_items,
+    without_repeats,
 )
+from rewind_node.storage.log.store import Store
 
 MERGE_BUFFER_ROWS = 128  # Rows buffered per merge input, so that each step processes many at once.
 FILTER_PIECES_MAX = 256  # Filter pieces written in one slice: 1 MiB.
@@ -122,9 +124,10 @@ class Blocks:
 class SegmentWriter:
     """The writer of one segment. `rows` is the number of rows that it will have at most."""
 
-    def __init__(self, engine: Tables, key: bytes, rows: int) -> None:
+    def __init__(self, store: Store, key: bytes, rows: int) -> None:
         self.key = key
-        self._engine = engine
+        self._engine = store.engine
+        self._omits_repeats = store.format >= layout.COMPACT_ROWS
         self._filter = StreamFilter.empty(rows)
         self._rows_expected = rows
         self._row_count = 0
@@ -144,13 +147,15 @@ class SegmentWriter:
     def _put_blocks(self, *, only_full: bool) -> None:
         """Store the buffered rows; with `only_full`, only full blocks that are known to have a successor."""
         names, rows = self._names, self._rows
+        stored = without_repeats(names) if self._omits_repeats else names
         blocks: list[Pair] = []
         start = 0
-        for stop in block_ends(names):
+        for stop in block_ends(stored):
             if stop == len(names) and only_full:
                 break
             following = key_of(names[stop], rows[stop]) if stop < len(names) else b""
-            blocks.append(pack_block(self._block_key, names[start:stop], rows[start:stop], following))
+            stored[start] = names[start]  # A block is read without the one before it.
+            blocks.append(pack_block(self._block_key, stored[start:stop], rows[start:stop], following))
             self._block_key = self.key + following
             start = stop
         self._engine.put(layout.STREAMS, blocks)
@@ -179,15 +184,15 @@ class Merge:
     dropped, and gaps are allowed.
     """
 
-    def __init__(self, engine: Tables, inputs: Sequence[Segment], key: bytes, prune: Prune | None = None) -> None:
+    def __init__(self, store: Store, inputs: Sequence[Segment], key: bytes, prune: Prune | None = None) -> None:
         self.inputs = inputs
         self.row_count = 0  # This counts the rows read so far.
-        self._engine = engine
+        self._engine = store.engine
         self._prune = prune
         self._taken: list[Item] = []  # These have left their sources, and are not written yet.
-        self._sources = [_Source(engine, segment.key) for segment in inputs]
+        self._sources = [_Source(store.engine, segment.key) for segment in inputs]
         self._last_written: list[Item] = []  # The last item written, if any.
-        self._writer = SegmentWriter(engine, key, sum(segment.row_count for segment in inputs))
+        self._writer = SegmentWriter(store, key, sum(segment.row_count for segment in inputs))
 
     def work(self, rows_max: int) -> bool:
         """Write about `rows_max` rows, fewer if it has to wait for the disk. Return whether the merge is complete."""

@@ -6,7 +6,8 @@ rest of a key.
 A block is a value in table `streams`. It holds its row count, the key suffix of the next block, the rows (each a
 `ROW`), and their stream names, joined by 0x00. Its own key ends with its first row's stream and version, so one search
 finds the block for a row; the first block's suffix is empty. Because every block names the next, none can be lost
-unnoticed. A block's rows share one key, checksum and database page, which makes them cheap to write.
+unnoticed. A block's rows share one key, checksum and database page, which makes them cheap to write. From data format
+9 on, a block has each name once: an empty name stands for the one before it.
 
 The filter rules out most streams that a segment does not hold, without reading its blocks. It is a blocked Bloom
 filter, with all four bits of a stream in one 64-bit word ("Cache-, Hash- and Space-Efficient Bloom Filters", Putze,
@@ -18,10 +19,10 @@ Rows are packed when their appends are applied. From then on, here and in merges
 
 import sys
 from array import array
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, pairwise, repeat
 from struct import Struct
 from zlib import crc32
 
@@ -60,6 +61,19 @@ def _pattern(number: int) -> int:
 _PATTERNS = [_pattern(number) for number in range(1 << 32 - _PATTERN_SHIFT)]
 
 
+@native_implementation()
+def without_repeats(names: list[bytes]) -> list[bytes]:
+    """Return the names, with an empty one in place of each that equals the one before it."""
+    return [b"" if name == before else name for before, name in pairwise([b"", *names])]
+
+
+@native_implementation()
+def _split_names(joined: bytes) -> list[bytes]:
+    """Return the stream of each row of a block."""
+    name, stored = b"", joined.split(b"\x00")
+    return stored if all(stored) else [name := each or name for each in stored]
+
+
 def block_ends(names: Sequence[bytes]) -> list[int]:
     """Split rows into blocks, each with as many as fit and at least one. Return each block's end offset."""
     return _fill_blocks(names, VALUE_BYTES_MAX - HEAD.size - CHECKSUM.size - _KEY_BYTES_BESIDE_NAME)
@@ -69,7 +83,8 @@ def block_ends(names: Sequence[bytes]) -> list[int]:
 def _fill_blocks(names: Sequence[bytes], room: int) -> list[int]:
     """Return the end offsets of blocks whose rows and names take at most `room` bytes each."""
     sizes = list(accumulate(map(len, names)))
-    room -= max(map(len, names), default=0)  # Leave room for the name in the next block's key.
+    # Leave room for the name in the next block's key, and for a first name that is empty here but must be stored.
+    room -= max(map(len, names), default=0) * (1 if all(names) else 2)
 
     def size_up_to(offset: int) -> int:
         return sizes[offset] + (offset + 1) * _ROW_AND_SEPARATOR_BYTES
@@ -102,41 +117,67 @@ def key_of(name: bytes, row: bytes) -> bytes:
 class Block:
     """A decoded block. Creating one verifies it, and raises `DamagedError` on corruption."""
 
-    __slots__ = ("_body", "_rows_start", "following", "names")
+    __slots__ = ("_body", "_names", "_rows_start", "following")
 
     def __init__(self, key: bytes, value: bytes) -> None:
         body = unseal(STREAMS, key, value)
         count, following_bytes = HEAD.unpack_from(body) if len(body) >= HEAD.size else (0, 0)
         self._rows_start = HEAD.size + following_bytes
         self.following = body[HEAD.size : self._rows_start]  # The next block's key suffix.
-        self.names = body[self._rows_start + count * ROW.size :].split(b"\x00")
+        # A lookup searches these bytes, which is faster than making an object of each name.
+        self._names = b"\x00%b\x00" % body[self._rows_start + count * ROW.size :]
         self._body = body
-        if not count or len(self.names) != count:
+        if self._names.count(0) != count + 1 or not self._names[1]:
             raise DamagedError(f"the row {key.hex()} of table {STREAMS} does not hold what it says")
 
-    def row_range(self, name: bytes) -> tuple[int, int]:
-        """Return where a stream's rows start and stop."""
-        return bisect_left(self.names, name), bisect_right(self.names, name)
+    def names(self) -> list[bytes]:
+        """Return the stream of each row."""
+        return _split_names(self._names[1:-1])
 
-    def rows(self, start: int, stop: int) -> list[StreamRow]:
-        """Return the rows from offset `start` to before `stop`."""
-        packed = self._body[self._rows_start + start * ROW.size : self._rows_start + stop * ROW.size]
-        return [*map(new_row, ROW.iter_unpack(packed))]
+    def first_name(self) -> bytes:
+        """Return the stream of the first row."""
+        return self._names[1 : self._names.index(0, 1)]
 
-    def row_at(self, name: bytes, version: int) -> StreamRow | None:
-        """Return a stream's last row that begins at or before `version`, or None."""
-        start, stop = self.row_range(name)
-        offset = bisect_right(range(stop), version, start, stop, key=self._first_version)
-        return self.rows(offset - 1, offset)[0] if offset > start else None
+    def last_name(self) -> bytes:
+        """Return the stream of the last row."""
+        return self._names.rstrip(b"\x00").rpartition(b"\x00")[2]
 
-    def _first_version(self, offset: int) -> int:
-        version: int
-        (version,) = U64.unpack_from(self._body, self._rows_start + offset * ROW.size)
+    def rows_after(self, name: bytes, version: int) -> Iterator[StreamRow]:
+        """Yield a stream's rows that end above `version`. Each is unpacked when it is taken."""
+        places = self._places(name)
+        if version:
+            places = places[bisect_right(places, version, key=self._last_version) :]
+        return map(new_row, ROW.iter_unpack(self._body[places.start : places.stop]))
+
+    def rows_back_from(self, name: bytes, version: int) -> Iterator[StreamRow]:
+        """Yield a stream's rows that begin at or before `version`, the last one first."""
+        places = self._places(name)
+        if places and self._first_version(places[-1]) > version:
+            places = places[: bisect_right(places, version, key=self._first_version)]
+        return map(new_row, map(ROW.unpack_from, repeat(self._body), reversed(places)))
+
+    def _places(self, name: bytes) -> range:
+        """Return where each of a stream's rows is in the body."""
+        names, wanted = self._names, b"\x00%b\x00" % name
+        if (first := names.find(wanted)) < 0:
+            return range(0)
+        later = names[names.rfind(wanted) + len(wanted) :].lstrip(b"\x00")
+        start = names.count(0, 0, first)
+        stop = start + names.count(0, first + 1, len(names) - len(later))
+        return range(self._rows_start + start * ROW.size, self._rows_start + stop * ROW.size, ROW.size)
+
+    def _first_version(self, place: int) -> int:
+        version: int = U64.unpack_from(self._body, place)[0]
         return version
+
+    def _last_version(self, place: int) -> int:
+        row: tuple[int, ...] = ROW.unpack_from(self._body, place)
+        return row[0] + row[1] - 1
 
     def items(self) -> list[Item]:
         """Return every row, packed, with its stream."""
-        return _join_items(self.names, self._body[self._rows_start : self._rows_start + len(self.names) * ROW.size])
+        names = self.names()
+        return _join_items(names, self._body[self._rows_start : self._rows_start + len(names) * ROW.size])
 
 
 @native_implementation(ROW.size)

@@ -21,7 +21,7 @@ Its rules:
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import groupby, pairwise, starmap, takewhile
+from itertools import groupby, pairwise, takewhile
 
 from msgspec.structs import replace
 
@@ -48,7 +48,7 @@ from rewind_node.storage.base.layout import (
 )
 from rewind_node.storage.base.page_cache import Lookup
 from rewind_node.storage.base.tables import Pair, Tables
-from rewind_node.storage.log import dropping, mark_rows
+from rewind_node.storage.log import dropping, mark_rows, position_blocks
 from rewind_node.storage.log.log_end import counted_end, index_of, log_end, log_ends, put_covered
 from rewind_node.storage.log.log_pieces import (
     PIECE_BYTES,
@@ -415,14 +415,21 @@ class Store:
 
     # Positions
 
-    def put_positions(self, partition: int, context: int, rows: Iterable[PositionRow]) -> None:
-        """Index the positions that entries gave to their events."""
-        self.engine.put(layout.POSITIONS, [layout.pack_position(partition, context, row) for row in rows])
+    @property
+    def _block_rows_max(self) -> int:
+        return position_blocks.BLOCK_ROWS_MAX if self.format >= layout.COMPACT_ROWS else 1
 
-    def delete_positions(self, partition: int, context: int, first: int, stop: int) -> None:
-        """Delete a context's rows whose first position is at least `first` and below `stop`."""
-        prefix = layout.CONTEXT_KEY.pack(partition, context)
-        delete_index_range(self.engine, layout.POSITIONS, prefix + U64.pack(first), prefix + U64.pack(stop))
+    def put_positions(self, partition: int, context: int, rows: Sequence[PositionRow]) -> None:
+        """Index the positions that entries gave to their events. They must follow the context's stored ones."""
+        position_blocks.append(self.engine, partition, context, rows, self._block_rows_max)
+
+    def merge_positions(self, partition: int, context: int, row: PositionRow) -> None:
+        """Replace consecutive rows with one that has all their positions."""
+        position_blocks.merge(self.engine, partition, context, row, self._block_rows_max)
+
+    def delete_positions(self, partition: int, context: int, stop: int) -> None:
+        """Delete a context's rows whose first position is below `stop`."""
+        position_blocks.delete_before(self.engine, partition, context, stop, self._block_rows_max)
 
     def next_context_with_positions(self, partition: int, after: int) -> int | None:
         """Return the first context beyond `after` that has a row of positions, or None."""
@@ -447,20 +454,11 @@ class Store:
         self, partition: int, context: int, position: int, *, reverse: bool = False
     ) -> Iterator[PositionRow]:
         """Yield a context's rows, forward or in reverse, from the one that holds `position` or else the nearest."""
-        prefix = layout.CONTEXT_KEY.pack(partition, context)
-        start, stop = prefix, layout.context_end(partition, context)
-        if reverse:
-            stop = min(stop, prefix + U64.pack(position) + b"\x00")
-        else:
-            row = self._position_at(partition, context, position)
-            start = prefix + U64.pack(row.first_position if row and row.last_position >= position else position)
-        return starmap(layout.unpack_position, self.engine.scan(layout.POSITIONS, start, stop, reverse=reverse))
+        return position_blocks.scan(self.engine, partition, context, position, reverse=reverse)
 
-    def _position_at(self, partition: int, context: int, position: int) -> PositionRow | None:
-        """Return the last row of a context whose first position is at most `position`."""
-        prefix = layout.CONTEXT_KEY.pack(partition, context)
-        pair = self.engine.floor(layout.POSITIONS, prefix + U64.pack(position))
-        return layout.unpack_position(*pair) if pair and pair[0].startswith(prefix) else None
+    def position_row(self, partition: int, context: int, position: int) -> PositionRow | None:
+        """Return the row that holds a position, or None."""
+        return position_blocks.find(self.engine, partition, context, position)
 
     # Sessions
 

@@ -33,7 +33,7 @@ from rewind_node.storage.base.errors import StorageFailedError
 from rewind_node.storage.data_directory import SHARD, DataDirectoryLock, check_database, read_format
 from rewind_node.storage.engine.lmdb_reader import DATA_FILE, LmdbReader
 from rewind_node.storage.index.stream_blocks import Block
-from rewind_node.storage.log import dropping
+from rewind_node.storage.log import dropping, position_blocks
 from rewind_node.storage.log.log_end import log_end
 from rewind_node.storage.log.log_pieces import reassemble
 from rewind_node.tools.dump.offline_reader import open_offline
@@ -48,7 +48,7 @@ UNPACK: dict[str, Callable[[bytes, bytes], object]] = {  # Unpacking an index ro
     layout.STREAMS: Block,
     layout.FILTERS: partial(layout.unseal, layout.FILTERS),
     layout.SEGMENTS: partial(layout.unseal, layout.SEGMENTS),
-    layout.POSITIONS: layout.unpack_position,
+    layout.POSITIONS: position_blocks.unpack_block,
     layout.SESSIONS: layout.unpack_session_run,
     layout.GROUPS: layout.unpack_group,
     layout.MARKS: layout.unpack_mark,

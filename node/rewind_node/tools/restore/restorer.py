@@ -12,7 +12,7 @@ A name that ends in `_us` is a time in microseconds. `until` is the last hybrid 
 microsecond `until_us`. `since_us` is the earliest time to which logs with compacted entries can be restored.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Executor
 from dataclasses import replace
 from itertools import chain as chained
@@ -41,6 +41,7 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.util.formatting import format_bytes, shown_time
 from rewind_node.exits import UsageError
 from rewind_node.storage.base.errors import StorageFullError
+from rewind_node.storage.base.layout import COMPACT_ROWS
 from rewind_node.storage.log.prepared import Restore
 from rewind_node.storage.log.store import Store
 from rewind_node.tools.restore.catalog import DAMAGED_FILES_MAX, Catalog, check_reachable
@@ -233,11 +234,21 @@ class Restorer:
         # Of a parent's bytes, only the children that this node restores take room.
         share = (len(logs.partitions) - 1) / (len(ends) * split) if split > 1 and ends else 1
         self._check_room(round(entry_bytes * share))
+        self._choose_format(source.control_entries(plans[0], passes[0][CONTROL], until))
         self._observer.started(self.catalog.cluster_id, until_us, logs.partitions, entry_bytes)
         for plan, each in zip(plans, passes, strict=True):
             for name, block, entries in source.read(plan, each, until):
                 self._add(logs, name, block.partition, entries, until)
                 self._observer.advanced(block.entry_bytes)
+
+    def _choose_format(self, control_entries: Iterable[Entry]) -> None:
+        """Raise the data format now if the restored cluster will have it, so that earlier events get its layout too."""
+        changes = chained.from_iterable(map(changes_in, control_entries))
+        levels = (change.level for change in changes if isinstance(change, FeatureLevelChange))
+        compact = range(feature_levels.V0_8, feature_levels.PROGRAM + 1)  # `_check_level` refuses a higher one.
+        if self._store.format < COMPACT_ROWS and any(level in compact for level in levels):
+            self._commit()  # Raising the format commits too, but without the progress.
+            self._store.raise_format(COMPACT_ROWS)
 
     def _open_logs(self, partitions: Sequence[int], until: int) -> RestoredLogs:
         """Return the logs to append to. If nothing has been restored yet, delete the directory's replicas first.

@@ -18,6 +18,7 @@ from rewind_cluster.backups.reader import BackupFile, adjacent_blocks
 from rewind_cluster.backups.repository import Repository
 from rewind_cluster.deletion.records import Deletion, unpack_deletion
 from rewind_cluster.entry import Entry
+from rewind_cluster.names import CONTROL
 from rewind_cluster.records import RecordKind, iterate_body
 
 FILES_AHEAD = 8  # Files are opened in parallel, because a chain has thousands and S3 takes long for each.
@@ -32,6 +33,7 @@ class Plan(NamedTuple):
 
     files: list[FileName]
     entry_bytes: int
+    control_files: list[FileName]  # those with needed blocks of partition 0
 
 
 class Source:
@@ -57,7 +59,7 @@ class Source:
         It reads only tables, from the newest back to the first that is needed. So a wrong key or a truncated file is
         found before any entry is stored. Of several damaged files it reports the oldest.
         """
-        files, entry_bytes = [], 0
+        files, control_files, entry_bytes = [], [], 0
         damage = None
         for file in self._files_backwards():
             if isinstance(file, DamagedFileError):
@@ -66,11 +68,13 @@ class Source:
             if blocks := _needed_blocks(file, ends, until):
                 files.append(file.name)
                 entry_bytes += sum(block.entry_bytes for block in blocks)
+            if any(block.partition == CONTROL for block in blocks):
+                control_files.append(file.name)
             if _continues(file, ends):
                 break
         if damage:
             raise damage
-        return Plan(files[::-1], entry_bytes)
+        return Plan(files[::-1], entry_bytes, control_files[::-1])
 
     def read(self, plan: Plan, ends: Mapping[int, LogEnd], until: int) -> Iterator[tuple[FileName, Block, list[Entry]]]:
         """Yield the blocks of a plan, with their entries."""
@@ -79,6 +83,11 @@ class Source:
         for file, blocks, data in self._map(lambda pair: (*pair, pair[0].fetch(pair[1])), ranges, RANGES_AHEAD):
             for block, entries in file.decode(blocks, data):
                 yield file.name, block, entries
+
+    def control_entries(self, plan: Plan, end: LogEnd, until: int) -> Iterator[Entry]:
+        """Yield a plan's entries of partition 0 after `end`, without opening the files that have none."""
+        for _, _, entries in self.read(plan._replace(files=plan.control_files), {CONTROL: end}, until):
+            yield from (entry for entry in entries if entry.index > end.index and entry.timestamp <= until)
 
     def deletions(self, after: int) -> Iterator[tuple[Entry, Deletion]]:
         """Yield the deletions and erasures in streams that are stamped after a timestamp, each with its entry."""

@@ -16,6 +16,7 @@ from rewind_cluster.lineage import decode
 from rewind_cluster.util.formatting import shown_time
 from rewind_node.exits import ForeignClusterError, UsageError
 from rewind_node.storage.base import layout
+from rewind_node.storage.log import position_blocks
 from rewind_node.storage.log.prepared import (
     Restore,
     put_restore,
@@ -186,7 +187,7 @@ def _count_events(store: Store, partition: int) -> int:
     start, before = layout.partition_range(partition)
     while (row := store.engine.floor(layout.POSITIONS, before)) and start <= row[0] < before:
         _, context = layout.CONTEXT_KEY.unpack_from(row[0])
-        heads[context] = layout.unpack_position(*row).last_position
+        heads[context] = position_blocks.unpack_block(*row)[-1].last_position
         # This prefix sorts below all rows of the context, so the next search finds the context before it.
         before = row[0][: layout.CONTEXT_KEY.size]
     tail = store.scan_entries(partition, store.known_state(partition).applied + 1, store.last_index(partition))

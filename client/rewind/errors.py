@@ -14,7 +14,7 @@
     ├── AccessDenied           the credentials do not allow it
     ├── Unavailable            not done in time, surely not written: try again      ┐
     ├── Overloaded             rejected by backpressure, surely not written        ├ retriable
-    ├── StorageFull            rejected for a full disk, surely not written        │
+    ├── StorageFull            a disk or context is full, surely not written       │
     ├── GroupBehind            a group has yet to process the events to delete     ┘
     ├── OutcomeUnknown         an append that may or may not have been written
     ├── DeadlineExceeded       a read that got no answer in time: try again        (retriable)
@@ -187,15 +187,27 @@ class Unavailable(RewindError):  # noqa: N818
 
 
 class Overloaded(RewindError):  # noqa: N818
-    """Rejected by backpressure until the deadline. Nothing was written. Try again at a lower rate."""
+    """Rejected by backpressure until the deadline. Nothing was written. Try again at a lower rate.
+
+    A context's rate limit may reject an append after half of its timeout. `limit` is then "rate", and `context` the
+    context's name. Otherwise both are None.
+    """
 
     retriable = True
+    context: str | None = None
+    limit: str | None = None
 
 
 class StorageFull(RewindError):  # noqa: N818
-    """Rejected until the deadline because a node's disk is nearly full. Nothing was written."""
+    """Rejected until the deadline because a node's disk is nearly full. Nothing was written.
+
+    A context that has reached its limit rejects an append at once. `limit` is then "max_bytes", and `context` the
+    context's name. Otherwise both are None.
+    """
 
     retriable = True
+    context: str | None = None
+    limit: str | None = None
 
 
 class OutcomeUnknown(RewindError):  # noqa: N818

@@ -20,6 +20,7 @@ from rewind_cluster.control_records import (
     KINDS,
     Change,
     ContextDeletion,
+    ContextLimits,
     FeatureLevelChange,
     NodeState,
     PlacementChange,
@@ -93,6 +94,9 @@ class ClusterMap:
         self.retentions: dict[int, Retention] = {}
         self.retention_changes: list[Retention] = []  # All policies so far, in order. Readers keep their place in it.
         self._retentions_to_end: set[int] = set()  # These contexts have an inherited policy that does not apply.
+        # Limits belong to a name, so that a team cannot clear them by deleting its context and creating it again.
+        self.limits: dict[str, ContextLimits] = {}
+        self.limited_contexts: dict[int, ContextLimits] = {}  # The limits of the contexts that exist, by number.
         self.level = feature_levels.FIRST
         self.removed: dict[str, str] = {}  # The names of permanently removed nodes, by ID.
         replicas = odd(bootstrap_record.replication_factor)
@@ -146,6 +150,8 @@ class ClusterMap:
         self.contexts[number] = context
         self.context_numbers[context.name] = number
         self.last_context = max(self.last_context, number)
+        if context.name in self.limits:
+            self.limited_contexts[number] = self.limits[context.name]
 
     def _apply_node(self, index: int, node: NodeInfo) -> None:
         if node.id in self.removed:
@@ -159,7 +165,7 @@ class ClusterMap:
         self.known_addresses.add(node.address)
         self.joined.setdefault(node.id, index)
 
-    def _apply_change(self, index: int, change: Change) -> None:
+    def _apply_change(self, index: int, change: Change) -> None:  # noqa: C901 - one case for each kind
         if reason := self._why_invalid(change):
             raise DamagedError(f"a record of partition 0 at {index} does not fit: {reason}")
         match change:
@@ -181,6 +187,8 @@ class ClusterMap:
                 self._delete_context(change.number)
             case Retention():
                 self._apply_retention(index, change)
+            case ContextLimits():
+                self._apply_limits(change)
             case _:
                 self.access.apply(index, self.timestamp, change, self.client_addresses())
 
@@ -191,6 +199,17 @@ class ClusterMap:
         self.deleted_at[number] = self.timestamp
         self.deletion_order.append(number)
         self.half_deleted_contexts.discard(number)
+        self.limited_contexts.pop(number, None)
+
+    def _apply_limits(self, limits: ContextLimits) -> None:
+        number = self.context_numbers.get(limits.name, 0)
+        if limits.max_bytes or limits.rate:
+            self.limits[limits.name] = limits
+            if number:
+                self.limited_contexts[number] = limits
+        else:
+            self.limits.pop(limits.name, None)
+            self.limited_contexts.pop(number, None)
 
     def _apply_retention(self, index: int, change: Retention) -> None:
         """Apply a policy. If a restore or recovery has ended the inherited policies, they get no limits."""
@@ -262,6 +281,7 @@ class ClusterMap:
             assert level >= feature_levels.PLACES, "a node of level 1 would stop at this record"
             assert level >= feature_levels.KEYS or not isinstance(change, AccessChange)
             assert level >= feature_levels.V0_3 or not isinstance(change, Retention)
+            assert level >= feature_levels.V0_8 or not isinstance(change, ContextLimits)
             assert not self._why_invalid(change), self._why_invalid(change)
         return b"".join(pack_record(KINDS[type(change)], tuple(change)) for change in changes)
 

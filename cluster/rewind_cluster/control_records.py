@@ -82,6 +82,17 @@ class Retention(NamedTuple):
     max_events: Number = 0
 
 
+class ContextLimits(NamedTuple):
+    """The limits of every context of this name from here on; 0 is no limit. From feature level 9 on.
+
+    `max_bytes` limits the size of its log entries, and `rate` the bytes that each leader's node accepts in a second.
+    """
+
+    name: str
+    max_bytes: Number = 0
+    rate: Number = 0
+
+
 Change = (
     FeatureLevelChange
     | StateChange
@@ -90,6 +101,7 @@ Change = (
     | SettingChange
     | ContextDeletion
     | Retention
+    | ContextLimits
     | AccessChange
 )
 
@@ -101,6 +113,7 @@ KINDS: dict[type[Any], RecordKind] = {
     SettingChange: RecordKind.SETTING,
     ContextDeletion: RecordKind.CONTEXT_DELETION,
     Retention: RecordKind.RETENTION,
+    ContextLimits: RecordKind.LIMITS,
     **ACCESS_KINDS,
 }
 _TYPES = {int(kind): change_type for change_type, kind in KINDS.items()}

@@ -32,6 +32,7 @@ CLIENT_ID_MAX = 64  # Characters. Each session's record in the log holds a clien
 CLUSTER_ID_SHOWN_MAX = 64  # A message quotes this many characters of a foreign cluster ID. Ours have 32.
 TYPES_MAX = 256  # Event types in one filter. The longest names then take 64 KiB, and a context rarely has more.
 CONTEXTS_MAX = 10_000  # Every node keeps all contexts in memory, in its map.
+LIMITED_CONTEXTS_MAX = 1000  # Every leader reports the size of each to every node, and each has its own metrics.
 CONTEXT_NUMBER_MAX = (1 << 32) - 1  # Entries and keys store 32 bits. A deleted context's number is never reused.
 MARKS_MAX = 4096  # Per context and partition. Each replica keeps all marks in memory, and one reply lists them.
 APPEND_MARKS_MAX = 256  # An append sets one mark for each source that its events are derived from.

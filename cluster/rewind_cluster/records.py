@@ -60,8 +60,9 @@ class RecordKind(IntEnum):
     USER = 24  # For this and the next two kinds, see `rewind_cluster.access.users`.
     TOKEN = 25
     SECURE = 26
-    CONTEXT_DELETION = 27  # For this and the next kind, see `rewind_cluster.control_records`.
+    CONTEXT_DELETION = 27  # For this and the next two kinds, see `rewind_cluster.control_records`.
     RETENTION = 28
+    LIMITS = 29
 
 
 RUN = int(RecordKind.RUN)  # For the hot path: a plain integer is quicker to look up, compare and pack.

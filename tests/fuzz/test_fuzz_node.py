@@ -78,7 +78,7 @@ from rewind_cluster.raft.messages import (
     pack_envelope,
     pack_inline,
 )
-from rewind_node.core.handlers.client_protocol import DEADLINE_AHEAD_MAX_US
+from rewind_node.core.handlers.deadlines import DEADLINE_AHEAD_MAX_US
 from rewind_node.exits import ForeignClusterError, UsageError
 from rewind_node.partition.replica import SENDERS_MAX
 from rewind_node.storage.base.errors import DataDirectoryInUseError

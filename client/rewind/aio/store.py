@@ -127,6 +127,10 @@ class AsyncStore:
         self._ownership = Ownership(self._engine, repr(self), lender)
         self._calls = Calls(self._engine.core.routing, target.timeout_us, tracing)
 
+    @property
+    def _has_rate_limit(self) -> bool:
+        return self._calls.origin.context in self._engine.core.routing.rate_limited
+
     async def open_context(self, timeout_us: int | None = None) -> None:
         """Fetch the cluster map and look up the context. `connect_async` calls this."""
         left_us = timeout_us or self._target.timeout_us

@@ -179,7 +179,7 @@ def marks(options: Options) -> None:
 
 @click.group()
 def context() -> None:
-    """Create, list and delete contexts, and set their retention."""
+    """Create, list and delete contexts, and set their retention and limits."""
 
 
 @context.command("create")

@@ -24,6 +24,7 @@ from rewind.cli.deletions import deletions
 from rewind.cli.events import append, context, marks, read, streams, tail
 from rewind.cli.gateway import gateway
 from rewind.cli.groups import group
+from rewind.cli.limits import limit
 from rewind.cli.nodes import node
 from rewind.cli.options import Options
 from rewind.cli.partitions import balance, partition
@@ -44,6 +45,8 @@ DISTRIBUTION = "rewind-eventstore"
 SERVERS_DEFAULT = "127.0.0.1:7070"
 EXIT_ERROR = 1
 EXIT_INTERRUPTED = 130  # 128 + SIGINT, the shells' convention
+
+context.add_command(limit)
 
 SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Events": (append, read, tail, streams, marks, sql, import_events, export),

@@ -58,7 +58,7 @@ class LoopEngine(OwnedEngine):
         self.core = Core(addresses, program, uuid4().hex, SystemRandom().random, keychain=keychain)
         super().__init__()
         self._pending = PendingCalls()
-        self.in_flight_limit = InFlightLimit()
+        self.in_flight_limit = InFlightLimit(self.core.routing)
         self._capacity_waiters: deque[asyncio.Future[None]] = deque()
         self._drained: asyncio.Future[None] | None = None  # completed when no append is in flight
         self._is_forgotten = False  # the store was garbage collected: stop once no write is in flight

@@ -9,6 +9,7 @@ At the limit of appends in flight, a caller waits until some complete, so that n
 
 import asyncio
 import logging
+from collections import defaultdict
 from collections.abc import Iterable
 from concurrent import futures
 from typing import Protocol
@@ -17,6 +18,7 @@ from weakref import WeakSet
 from rewind.core.appends.append import Append
 from rewind.core.appends.in_doubt import with_advice
 from rewind.core.base.requests import Call, Request, RequestKind
+from rewind.core.pool.routing import Routing
 from rewind.engine.relay import Relay
 from rewind.errors import Closed, OutcomeUnknown, Overloaded, RewindError
 
@@ -26,14 +28,27 @@ APPEND_BYTES_MAX = 64 * 1024 * 1024  # a single append can have 8 MiB
 logger = logging.getLogger("rewind.client")
 
 
+class _Share:
+    """The appends in flight of a context with a rate limit. Its totals are written like those of `InFlightLimit`."""
+
+    def __init__(self) -> None:
+        self.appends: set[Append] = set()
+        self.entered_bytes = self.released_bytes = 0
+
+
 class InFlightLimit:
     """Counts the appends in flight, for backpressure.
 
     Threads call `enter` under a lock. The core's thread calls `release` without one, because only it writes
     `_released`.
+
+    The appends of a context with a rate limit may wait for long. So each such context gets no more room than it leaves
+    free: one takes half at most, and two a third each.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, routing: Routing) -> None:
+        self._routing = routing
+        self._shares: defaultdict[int, _Share] = defaultdict(_Share)  # by context
         self._entered = self._entered_bytes = 0  # totals of all appends ever admitted
         self._released = self._released_bytes = 0  # totals of those that have completed
 
@@ -44,8 +59,23 @@ class InFlightLimit:
             or self._entered_bytes - self._released_bytes >= APPEND_BYTES_MAX
         ):
             return False
+        if self._routing.rate_limited and self._may_be_held(append) and not self._enter_share(append):
+            return False
         self._entered += 1
         self._entered_bytes += append.size
+        return True
+
+    def _may_be_held(self, append: Append) -> bool:
+        return append.origin.context in self._routing.rate_limited and not append.is_exempt_from_limits
+
+    def _enter_share(self, append: Append) -> bool:
+        share = self._shares[append.origin.context]
+        free = APPENDS_MAX - (self._entered - self._released)
+        free_bytes = APPEND_BYTES_MAX - (self._entered_bytes - self._released_bytes)
+        if len(share.appends) >= free or share.entered_bytes - share.released_bytes >= free_bytes:
+            return False
+        share.appends.add(append)
+        share.entered_bytes += append.size
         return True
 
     def release(self, completed: Iterable[Call]) -> bool:
@@ -55,14 +85,18 @@ class InFlightLimit:
             if type(call) is Append:
                 self._released += 1
                 self._released_bytes += call.size
+                if self._shares and (share := self._shares.get(call.origin.context)) and call in share.appends:
+                    share.appends.remove(call)
+                    share.released_bytes += call.size
         return self._released > released_before
 
     def overloaded(self, append: Append) -> Overloaded:
         """Return the error for an append that was not admitted in time."""
         appends, size = self._entered - self._released, self._entered_bytes - self._released_bytes
+        limit = "the limit for a context with a rate limit" if self._may_be_held(append) else "the limit"
         return Overloaded(
             f"{append.describe()}: {appends} appends of {size} bytes are in flight in this store, which is "
-            "the limit; nothing was written: try again, more slowly"
+            f"{limit}; nothing was written: try again, more slowly"
         )
 
 

@@ -84,7 +84,7 @@ class Engine(OwnedEngine):
         self._wake_reader, self._wake_writer = socket.socketpair()
         self._wake_reader.setblocking(False)
         self._wake_writer.setblocking(False)
-        self._in_flight_limit = InFlightLimit()
+        self._in_flight_limit = InFlightLimit(self.core.routing)
         self._pending = PendingCalls()
         self._relay = self._pending.relay
         self._watchdog = Watchdog(lambda call: self.run_in_core(partial(self.core.withdraw, call)))

@@ -1,6 +1,7 @@
 """The ASGI application: it finds a request's route, authenticates its caller, and bounds its body and its response."""
 
 import asyncio
+import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
@@ -31,6 +32,8 @@ from rewind_cluster.access.keys import is_key
 from rewind_cluster.names import shown
 
 JSON = "application/json"
+PREFERRED_WAIT = re.compile(r'(?:^|,)\s*wait\s*=\s*"?(\d{1,9})\b', re.ASCII | re.IGNORECASE)  # RFC 7240, 4.3
+WAIT_MIN_S = 0.5  # Nodes hold no append with so short a timeout.
 JSON_HEADERS = ((b"content-type", JSON.encode()), (b"cache-control", b"no-store"))
 OK = b'{"status":"ok"}'
 
@@ -135,13 +138,25 @@ class Application:
             count(1)
             query = Query(request.scope["query_string"], ("context", *route.parameters))
             body = await self._body(request, take) if route.method == "POST" else bytearray()
-            answer = await self._in_context(caller, query, lambda store: route.answer(store, query, body))
+            answer = await self._in_context(caller, query, partial(self._answer, route, request, query, body))
             body = bytearray()  # Free the body along with its quota, because sending the response may take long.
         if isinstance(answer, Page):
             with caller.in_use():
                 await self._send_page(request, send, answer)
         else:
             await self._send_json(send, answer)
+
+    async def _answer(
+        self, route: Route, request: Request, query: Query, body: bytearray, store: AsyncStore
+    ) -> bytes | Page:
+        if not (route.adds_events and store._has_rate_limit):  # noqa: SLF001 - It is no part of the public API.
+            return await route.answer(store, query, body)
+        # A caller that gave up while its append is held could not know the outcome.
+        if wait := PREFERRED_WAIT.search(",".join(request.headers.getlist("prefer"))):
+            query.timeout_s = min(max(int(wait[1]), WAIT_MIN_S), self._target.timeout_us / 1e6)
+        context = query.text("context", self._target.context)
+        with self._requests.hold(context, 1), self._bodies.hold(context, len(body)):
+            return await route.answer(store, query, body)
 
     async def _subscribe(self, request: Request, send: Send) -> None:
         caller = await self._stores.caller(self._key(request))

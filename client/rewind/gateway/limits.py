@@ -5,13 +5,16 @@ one response with events, and a *chunk* is one reply of a node.
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 
+from rewind.core.appends.refusals import LimitRefusal
 from rewind.engine.clock import time_limit_s
 from rewind.errors import Overloaded
 from rewind_cluster.deletion.erasure import COPY_AGE_MAX_US
+from rewind_cluster.protocol.client_messages import Limit
 
 KIB, MIB = 1024, 1024 * 1024
 MB = 1_000_000
@@ -52,6 +55,7 @@ class Quota:
     def __init__(self, limit: int, refusal: str) -> None:
         self._free = limit
         self._refusal = refusal
+        self._held: Counter[str] = Counter()  # by context
 
     @contextmanager
     def share(self) -> Iterator[Callable[[int], None]]:
@@ -69,6 +73,21 @@ class Quota:
             yield take
         finally:
             self._free += taken
+
+    @contextmanager
+    def hold(self, context: str, amount: int) -> Iterator[None]:
+        """Count an amount that is taken already as waiting for a context's rate, or raise `Overloaded`.
+
+        Such a context gets no more than it leaves free, so that the others always find room.
+        """
+        if self._held[context] > self._free:
+            text = f"context {context!r} has a rate limit, and too many of its appends wait in this gateway"
+            raise LimitRefusal(text, context, Limit.RATE.value).error("append")
+        self._held[context] += amount
+        try:
+            yield
+        finally:
+            self._held[context] -= amount
 
 
 class Slots:

@@ -52,6 +52,7 @@ class Query:
     """The parameters of a request, of which only the `known` ones are allowed. All methods raise `InvalidArgument`."""
 
     def __init__(self, query_string: bytes, known: Collection[str]) -> None:
+        self.timeout_s: float | None = None  # for an append that must end sooner than others
         try:
             self._values = parse_qs(query_string.decode(), keep_blank_values=True, errors="strict")
         except UnicodeDecodeError:

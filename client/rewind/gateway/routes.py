@@ -40,6 +40,7 @@ class Route:
     method: str
     answer: Callable[[AsyncStore, Query, bytearray], Awaitable[bytes | Page]]
     parameters: tuple[str, ...] = ()
+    adds_events: bool = False  # Its requests may wait for their context's rate.
 
 
 def json_routes(limits: Limits, timeout_s: float) -> dict[str, Route]:
@@ -47,8 +48,8 @@ def json_routes(limits: Limits, timeout_s: float) -> dict[str, Route]:
     reads = _Reads(limits, timeout_s)
     of_pages = ("after", "before", "limit", "reverse", "consistency", "at_least", "base64")
     return {
-        "/v1/append": Route("POST", _append),
-        "/v1/append-many": Route("POST", _append_many),
+        "/v1/append": Route("POST", _append, adds_events=True),
+        "/v1/append-many": Route("POST", _append_many, adds_events=True),
         "/v1/read": Route("GET", reads.read, ("stream", *of_pages)),
         "/v1/read-all": Route(
             "GET", reads.read_all, (*of_pages, "until", *FILTER_PARAMETERS, "ordered", "skip_expired")
@@ -62,16 +63,18 @@ def json_routes(limits: Limits, timeout_s: float) -> dict[str, Route]:
     }
 
 
-async def _append(store: AsyncStore, _: Query, body: bytearray) -> bytes:
+async def _append(store: AsyncStore, query: Query, body: bytearray) -> bytes:
     given = parse_body(body, AppendBody)
-    result = await store.append(*given.arguments(), idempotent=given.idempotent, condition=condition_of(given))
+    result = await store.append(
+        *given.arguments(), idempotent=given.idempotent, condition=condition_of(given), timeout=query.timeout_s
+    )
     return encode(result_fields(result))
 
 
-async def _append_many(store: AsyncStore, _: Query, body: bytearray) -> bytes:
+async def _append_many(store: AsyncStore, query: Query, body: bytearray) -> bytes:
     given = parse_body(body, AppendManyBody)
     appends, marks = given.arguments()
-    results = await store.append_many(appends, marks=marks, condition=condition_of(given))
+    results = await store.append_many(appends, marks=marks, condition=condition_of(given), timeout=query.timeout_s)
     return encode({"results": [result_fields(each) for each in results]})
 
 

@@ -107,14 +107,20 @@ export class Unavailable extends RewindError {
   static override readonly code = "Unavailable";
 }
 
-/** The gateway or the cluster stayed too busy. This call wrote nothing. */
+/** The gateway or the cluster stayed too busy, or the context is over its rate limit. This call wrote nothing. */
 export class Overloaded extends RewindError {
   static override readonly code = "Overloaded";
+  /** The context, if its limit is the cause. */
+  declare readonly context?: string;
+  declare readonly limit?: "rate";
 }
 
-/** The nodes' disks are full. This call wrote nothing. */
+/** The nodes' disks are full, or the context has reached its limit. This call wrote nothing. */
 export class StorageFull extends RewindError {
   static override readonly code = "StorageFull";
+  /** The context, if its limit is the cause. */
+  declare readonly context?: string;
+  declare readonly limit?: "max_bytes";
 }
 
 /** The time ran out. This call wrote nothing. */

@@ -70,10 +70,10 @@ export class Exchange {
   }
 
   /** Sends the request, and returns its response if that has status 200 and this media type. */
-  async send(mediaType: string): Promise<Response> {
+  async send(mediaType: string, headersOfPost: Record<string, string> = {}): Promise<Response> {
     const { body } = this.request;
     const response = await fetch(this.#target, {
-      ...(body === undefined ? { headers: this.headers } : post(body, this.headers)),
+      ...(body === undefined ? { headers: this.headers } : post(body, { ...this.headers, ...headersOfPost })),
       ...UNCACHED,
       redirect: "manual", // A redirection could turn a POST into a GET.
       signal: this.#controller.signal,
@@ -103,8 +103,10 @@ export class Exchange {
   /** Sends the request, returns the JSON of its response, and closes the exchange. */
   async json<T>(milliseconds: number): Promise<T> {
     try {
+      // A context's rate limit must not hold an append for longer than this call waits.
+      const sent = this.send("application/json", { prefer: `wait=${Math.floor(milliseconds / 1000)}` });
       // Under Jest, `response.json()` gives objects of another realm, which `toStrictEqual` rejects.
-      const parsed = this.send("application/json").then(async (response) => JSON.parse(await response.text()));
+      const parsed = sent.then(async (response) => JSON.parse(await response.text()));
       return await this.within(milliseconds, parsed);
     } finally {
       this.close();

@@ -69,6 +69,7 @@ export function isTransient(error: unknown): boolean {
   const { code, status } = error;
   if (code === errors.BadRequest.code) return false; // Its status is 421 if the gateway does not serve the host name.
   if (code === errors.GroupBehind.code) return false; // The gateway has waited for the groups already.
+  if ("limit" in error) return false; // A context's limit is the same at every gateway.
   return status === undefined || status >= 500 || [408, 421, 429].includes(status) || isUnrouted(error);
 }
 

@@ -61,6 +61,13 @@ class Code(IntEnum):
     UNDECIDED = 26  # final for this sequence number: the leader could not finish checking the condition
 
 
+class Limit(StrEnum):
+    """A limit of a context, as refusals name it."""
+
+    MAX_BYTES = "max_bytes"
+    RATE = "rate"
+
+
 @message(CLIENT_CODEC, 1)
 class Hello:
     """First message of a client's connection. `cluster_id` is empty until the client knows it.
@@ -185,6 +192,7 @@ class MapIs:
     ancestors: tuple[Text, ...] = ()  # the IDs of the clusters that it was restored or recovered from
     expiring: tuple[Number, ...] = ()  # the contexts that have or have had a retention policy
     splits: tuple[Number, ...] = ()  # for each ancestor, into how many partitions each of its own was split
+    rate_limited: tuple[Number, ...] = ()  # the contexts that have a rate limit
 
 
 @message(CLIENT_CODEC, 12)
@@ -335,6 +343,8 @@ class AppendsDone:
     - STALE_MARK: mark, value, actual, logged.
     - EVENTS_DELETED: stream, expected, the stream's first remaining version, logged.
     - NOT_LEADER: the leader's node ID or "", and the term.
+    - STORAGE_FULL or OVERLOADED because of a context's limit: a text, the context's name, and the `Limit`. The send
+      epoch then ends only for that context.
     - Any other code: a text.
 
     A refusal that is `logged` applies to every attempt with that sequence number. Otherwise it applies to this attempt

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from rewind_cluster import fast
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.peer_messages import ActivityReport
+from rewind_node.base.context_counters import ContextCounters
 from rewind_node.base.process_metrics import process_metrics
 
 PREFIX = "rewind_"
@@ -178,6 +179,7 @@ class Metrics:
         default=int(fast.NATIVE is not None),
     )
     log_lines_lost: int = _counter("log_lines_lost_total", "Lines of this node's log that were dropped.")
+    contexts: dict[int, ContextCounters] = field(default_factory=lambda: defaultdict(ContextCounters))
 
     def snapshot(self, *, with_process: bool = False) -> dict[str, dict[str, Any]]:
         """Return all metrics: counters, gauges and histograms, each by name. The admin process adds the process's."""
@@ -198,7 +200,7 @@ class Metrics:
 
 
 _ATTRIBUTES: tuple[tuple[str, Definition], ...] = tuple(
-    (row.name, row.metadata["definition"]) for row in fields(Metrics)
+    (row.name, row.metadata["definition"]) for row in fields(Metrics) if row.metadata
 )
 DEFINITIONS = {definition.name: definition for _, definition in _ATTRIBUTES}
 

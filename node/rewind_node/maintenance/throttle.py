@@ -16,6 +16,7 @@ from rewind_cluster.raft.options import FOREVER_US
 from rewind_node.maintenance.compactor import Compactor
 from rewind_node.maintenance.defragmenter import Defragmenter
 from rewind_node.maintenance.log_reads import LogReads
+from rewind_node.maintenance.size_counter import SizeCounter
 from rewind_node.network.clients import Client
 from rewind_node.partition.replica import Replica
 from rewind_node.placement.replica_lifecycle import ReplicaDeletion
@@ -95,6 +96,7 @@ class BackgroundThrottle:
         self._repairs = repairs
         self._expiry = expiry
         self._log_reads = LogReads(state)
+        self._size_counter = SizeCounter(state)
         self._duty_cycle = DutyCycle(state.now_us)
         self._senders: list[Replica] = []  # leaders with learners
         self._reads = 0  # the number of reads and pushed events at the last poll
@@ -115,8 +117,9 @@ class BackgroundThrottle:
         ]
         self.defragmenter.track_compactions()
         self.compactor.poll()
+        self._size_counter.poll()
         has_work = self._log_reads.has_work or self.compactor.has_work or self.defragmenter.has_work
-        has_work = has_work or self._repairs.is_active or self._expiry.has_work
+        has_work = has_work or self._repairs.is_active or self._expiry.has_work or self._size_counter.has_work
         self.active = has_work or bool(self._senders or state.append_queues) or self._replica_deletion.due is not None
 
     def queue_log_read(self, client: Client, message: ReadLog) -> None:
@@ -154,7 +157,7 @@ class BackgroundThrottle:
         deleting = None if wait else self._replica_deletion.due
         if deleting is not None:
             self._replica_deletion.delete_slice(deleting)
-        has_read = not wait and self._log_reads.serve_one()
+        has_read = not wait and (self._log_reads.serve_one() or self._size_counter.work())
         has_written = self.compactor.work(wait=wait) or deleting is not None
         has_copied = not wait and self.defragmenter.work()
         has_repaired = self._repairs.work(wait=wait)
@@ -211,6 +214,7 @@ class BackgroundThrottle:
             or self.defragmenter.has_work
             or self._repairs.has_work
             or self._expiry.has_work
+            or self._size_counter.has_work
             or self._log_reads.is_due
             or self._replica_deletion.due is not None
             or any(each.raft.has_catch_up_due for each in self._senders)

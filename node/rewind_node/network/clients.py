@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 from rewind_cluster import feature_levels
 from rewind_cluster.batches import AppendRun
-from rewind_cluster.protocol.client_messages import CLIENT_CODEC, AppendsDone, Code, Failed, upgrade_for_deletions
+from rewind_cluster.protocol.client_messages import (
+    CLIENT_CODEC,
+    AppendBatch,
+    AppendsDone,
+    Code,
+    Failed,
+    upgrade_for_deletions,
+)
 from rewind_cluster.wire import Frame
 from rewind_node.network.frames import ANONYMOUS, Frames
 
@@ -27,7 +34,8 @@ class Client:
 
     A client numbers its attempts to send a partition's appends with an *epoch*, which it increases before it resends.
     `refused` holds, by partition, the newest epoch in which an append was refused for routing or load. The rest of that
-    epoch is refused as well, so that pipelined appends are accepted in order or not at all.
+    epoch is refused as well, so that pipelined appends are accepted in order or not at all. A limit ends an epoch only
+    for its own context, so that is kept by partition and context.
 
     `id` identifies the owner of the client's sessions, and is "" if the client sent no ID. `route` is the connection's
     ZeroMQ routing ID. `file` is the client's own description of its credentials file.
@@ -67,7 +75,7 @@ class Client:
         self.is_closed = False  # Nobody waits for its queued reads any more.
         self.connected_us = self.heard_us = self.probed_us = now_us
         self.deferred_us = 0  # While a deferred batch of appends is submitted, this is when it arrived.
-        self.refused: dict[int, int] = {}
+        self.refused: dict[int | tuple[int, int], int] = {}
         self._send_epochs: dict[int, SendEpoch] = {}  # the newest send epoch of each partition
 
     @property
@@ -80,9 +88,13 @@ class Client:
         """Return whether this client may use a session of `owner`. Without encryption, all may use ownerless ones."""
         return owner == self.id or (not owner and self.user is None)
 
-    def refuse_epoch(self, partition: int, epoch: int) -> None:
-        """Refuse the rest of an epoch's appends to a partition, and those of earlier epochs."""
-        self.refused[partition] = max(epoch, self.refused.get(partition, -1))
+    def refuse_epoch(self, scope: int | tuple[int, int], epoch: int) -> None:
+        """Refuse the rest of an epoch's appends, and those of earlier epochs, to a partition or to a context in one."""
+        self.refused[scope] = max(epoch, self.refused.get(scope, -1))
+
+    def is_epoch_limited(self, batch: AppendBatch) -> bool:
+        """Return whether a limit of its context has ended a batch's epoch."""
+        return self.refused.get((batch.partition, batch.context), -1) >= batch.epoch
 
     def send_epoch(self, partition: int, session: int, epoch: int) -> "SendEpoch":
         """Return a batch's send epoch, so that its answers are sent together with those of earlier batches."""
@@ -172,6 +184,12 @@ class Outbox:
             for sequence in run.sequences:
                 self.answer(send_epoch, [sequence, *refusal])
                 refusal = others
+
+    def refuse_uncounted(self, send_epoch: SendEpoch, runs: Iterable[AppendRun], refusal: Sequence[Any]) -> None:
+        """Queue a refusal by a context's limit for each append. It is not among `refusals`: the node has no trouble."""
+        if not send_epoch.answers:
+            self.answered.append(send_epoch)
+        send_epoch.answers += [[sequence, *refusal] for run in runs for sequence in run.sequences]
 
     def drain(self, clock: int) -> list[tuple[bytes, Frames]]:
         """Remove and return all queued messages, as (routing ID, frames)."""

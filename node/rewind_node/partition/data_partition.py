@@ -31,6 +31,7 @@ from rewind_cluster.protocol.ranges import (
 )
 from rewind_cluster.raft.options import FOREVER_US
 from rewind_node.network.clients import Client, SendEpoch
+from rewind_node.partition.appends.limiter import Limiter
 from rewind_node.partition.appends.steady import SteadyAppender
 from rewind_node.partition.applied.applying import CHECKPOINT_ROWS, EventIndex
 from rewind_node.partition.applied.snapshots import INCOMPLETE
@@ -67,6 +68,7 @@ class DataPartition(Replica):
         cluster_map: ClusterMap,
         *,
         has_space: Callable[[Replica], bool],
+        limiter: Limiter,
         ranges: RangeReader,
         stream_cache: StreamCache,
     ) -> None:
@@ -78,6 +80,7 @@ class DataPartition(Replica):
         # The retention enforcer sets this to the wall-clock time against which it measures the age of events, or 0.
         self.retention_time_us = 0
         self._has_space = has_space
+        self._limiter = limiter
         self._map = cluster_map
         self._metrics = node.metrics
         self._outbox = node.outbox
@@ -174,7 +177,8 @@ class DataPartition(Replica):
 
     def lead(self) -> DataLeader:
         """Start accepting appends."""
-        appender = SteadyAppender(self, self.index, self._map, self._ranges, partial(self._has_space, self))
+        has_space = partial(self._has_space, self)
+        appender = SteadyAppender(self, self.index, self._map, self._ranges, has_space, self._limiter)
         pruner = None
         if GroupPruner.is_needed(self.index, self.unapplied_entries()):
             pruner = GroupPruner(self.index, self._ranges, self._map, self.raft.log.last_index)

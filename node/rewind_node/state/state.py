@@ -24,6 +24,7 @@ from rewind_node.config.options import Plan
 from rewind_node.keys.keyring import Keyring
 from rewind_node.network.clients import Outbox
 from rewind_node.network.peers import Peers
+from rewind_node.partition.appends.limiter import Limiter
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.partition.indexes.stream_cache import StreamCache
 from rewind_node.partition.reads.range_reader import RangeReader
@@ -39,6 +40,7 @@ from rewind_node.state.key_usage import KeyUsage
 from rewind_node.state.last_backup import LastBackup
 from rewind_node.state.leaders import Leaders
 from rewind_node.state.link_speed import LinkSpeed
+from rewind_node.state.stored_bytes import StoredBytes
 from rewind_node.state.wall_clocks import WallClocks
 from rewind_node.state.write_counts import WriteCounts
 from rewind_node.storage.log.store import Store
@@ -77,6 +79,8 @@ class State:
     last_backup: LastBackup = field(init=False)
     write_counts: WriteCounts = field(init=False)
     commit_indexes: CommitIndexes = field(init=False)
+    limiter: Limiter = field(init=False)
+    stored_bytes: StoredBytes = field(default_factory=StoredBytes)
     metrics: Metrics = field(default_factory=Metrics)
     stream_cache: StreamCache = field(default_factory=StreamCache)
     key_usage: KeyUsage = field(default_factory=KeyUsage)
@@ -138,6 +142,7 @@ class State:
         self.last_backup = LastBackup(self.store)
         self.write_counts = WriteCounts(self.store)
         self.commit_indexes = CommitIndexes(self.store)
+        self.limiter = Limiter(self, self.stored_bytes.of)
 
     @property
     def cluster_map(self) -> ClusterMap:

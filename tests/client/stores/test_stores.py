@@ -13,6 +13,7 @@ from client_lab.threads import submit_with_callback
 import rewind
 from rewind import ANY, NO_STREAM, NewEvent
 from rewind.core.appends.append import Append
+from rewind.core.pool.routing import Routing
 from rewind.engine.pending_calls import InFlightLimit
 from rewind.tokens import Origin
 from rewind_cluster.columns import Events
@@ -359,7 +360,7 @@ NO_EVENTS = Events(b"", (), (), None)
 
 
 def test_the_in_flight_limit_counts_bytes_too() -> None:
-    room = InFlightLimit()
+    room = InFlightLimit(Routing())
     append = Append((("s", 0, NO_EVENTS),), 40 << 20, 1, Origin("c", 1), 1, many=False)
 
     assert room.enter(append)

@@ -47,7 +47,7 @@ PLANTS = (
         ("cuts", "crashes"),
         (
             Change(
-                Appender._append_single,
+                Appender._accept_or_refuse,
                 """
                 + self._outbox.answer(send_epoch, [sequence, *obstacle.answer(logged=True)])
                 + return

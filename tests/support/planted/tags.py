@@ -44,7 +44,7 @@ PLANTS = (
         "overlay without drafts",
         "a condition does not see the appends of the same turn",
         ACCEPTED,
-        Appender._append_single,
+        Appender._accept_or_refuse,
         """
         + if single.condition and isinstance(obstacle, Mismatch) and obstacle.is_of_condition:
         +     obstacle = None if obstacle.actual > self._uncommitted.position(context.number) else obstacle
@@ -182,7 +182,7 @@ PLANTS = (
         "types are indexed without any tags",
         ("users without tags pay for the index", 0),
         EventIndex.apply,
-        "-     self.tags.add(entry)\n+     pass\n+ self.tags.add(entry)\n  self.applied = entry.index",
+        "-     self.tags.add(entry)\n+     pass\n+ self.tags.add(entry)\n  if context := entry.context:",
     ),
     _plant(
         "tracing repacks the tags",

@@ -22,7 +22,15 @@ from itertools import groupby
 
 from rewind.aio.store import AsyncStore
 from rewind.cli.transfer.stored_events import StoredEvents
-from rewind.errors import DeadlineExceeded, EventsDeleted, OutcomeUnknown, RewindError, StaleMark, WrongExpectedVersion
+from rewind.errors import (
+    DeadlineExceeded,
+    EventsDeleted,
+    OutcomeUnknown,
+    RewindError,
+    StaleMark,
+    StorageFull,
+    WrongExpectedVersion,
+)
 from rewind.events import ANY, NewEvent
 from rewind.formats.input_files import read_text
 from rewind.formats.json_objects import BadLineError, JsonObjects
@@ -291,7 +299,8 @@ class Importer:
         self.counts.events += count
 
     def _check_give_up(self, error: RewindError) -> None:
-        if time.monotonic() - self._acknowledged_s > GIVE_UP_S:
+        is_full = isinstance(error, StorageFull) and error.limit  # Unlike an outage, that does not end by itself.
+        if is_full or time.monotonic() - self._acknowledged_s > GIVE_UP_S:
             raise error
 
     # ── events that are already stored ──────────────────────────────────────────────────────────────────────────────

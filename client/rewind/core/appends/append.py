@@ -147,6 +147,11 @@ class Append(Call[Result]):
         """Whether it expects a version of each stream, so that nodes deduplicate it by its event IDs."""
         return all(expected != ANY_VERSION for _, expected, _ in self.parts)
 
+    @property
+    def is_exempt_from_limits(self) -> bool:
+        """Whether it is a deletion or has only marks, which no limit of a context stops."""
+        return self.deletion is not None or not (self.single or self._parts)
+
     def is_late(self, now_us: int) -> bool:
         """Return whether the time left for an answer is below both `ANSWER_US` and a tenth of the timeout."""
         return self.deadline_us - now_us < min(ANSWER_US, self.timeout_us // 10)

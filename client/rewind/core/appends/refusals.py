@@ -28,7 +28,7 @@ from rewind.errors import (
     Unavailable,
     WrongExpectedVersion,
 )
-from rewind_cluster.protocol.client_messages import Code
+from rewind_cluster.protocol.client_messages import Code, Limit
 
 # These codes fail an append, because a retry would be refused too.
 FINAL: dict[int, type[RewindError]] = {
@@ -42,6 +42,8 @@ FINAL: dict[int, type[RewindError]] = {
 CONFLICTS = (Code.WRONG_VERSION, Code.STALE_MARK, Code.EVENTS_DELETED, Code.CONDITION_FAILED, Code.UNDECIDED)
 # With these, the leader's record of the client's session can no longer deduplicate the append.
 SESSION_LOST = (Code.SESSION_UNKNOWN, Code.SETTLED)
+# These may be caused by a limit of the context, which the answer then names.
+LIMITED = (Code.STORAGE_FULL, Code.OVERLOADED)
 KNOWN_CODES = frozenset(map(int, Code))
 
 _SENT_BY_LEADERS = frozenset(
@@ -61,6 +63,33 @@ class Rejection:
     def may_be_leader(self) -> bool:
         """Whether the node that refused may still be the right one to ask."""
         return self.code in _SENT_BY_LEADERS
+
+
+@dataclass(frozen=True, slots=True)
+class LimitRefusal:
+    """A refusal by a context's limit. The appends behind the refused one would meet it too, so it covers them."""
+
+    text: str
+    context: str
+    limit: str
+
+    def fails(self, append: Append, now_us: int) -> bool:
+        """Return whether an append that is not in doubt should fail now.
+
+        Resending it until its deadline would block the deletions behind it, and take room from other contexts.
+        """
+        if append.is_exempt_from_limits:
+            return False
+        return self.limit != Limit.RATE or 2 * (append.deadline_us - now_us) <= append.timeout_us
+
+    def error(self, subject: str) -> RewindError:
+        """Return the error of a call."""
+        is_rate = self.limit == Limit.RATE
+        way = "try again more slowly" if is_rate else "delete events"
+        text = f"{subject}: {self.text}; nothing was written: {way}, or have the limit raised (rewind context limit)"
+        error = Overloaded(text) if is_rate else StorageFull(text)
+        error.context, error.limit = self.context, self.limit
+        return error
 
 
 class UndecidedError(RewindError):

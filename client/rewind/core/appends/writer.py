@@ -14,6 +14,8 @@ valid whatever its epoch, whereas any other refusal resolves only its own attemp
 raises `OutcomeUnknown`. An *outcome probe* may then take over its sequence number, to find out in the background
 whether it was written; see `rewind.core.appends.in_doubt`.
 
+A refusal by a context's limit ends the epoch too, but fails most appends instead of resending them; see `settle_limit`.
+
 A node may forget a session. Its appends that are not in doubt become *orphans*, and are resent in a new session.
 
 Theory: Ongaro, "Consensus: Bridging Theory and Practice", 6.3 (implementing linearizable semantics).
@@ -31,7 +33,9 @@ from rewind.core.appends.refusals import (
     CONFLICTS,
     FINAL,
     KNOWN_CODES,
+    LIMITED,
     SESSION_LOST,
+    LimitRefusal,
     Rejection,
     conflict,
     final_refusal,
@@ -61,6 +65,7 @@ BEHIND_US = 10_000
 SMALL_BYTES = 24 * 1024  # below this size, a batch's fixed cost on the nodes exceeds that of its events
 # A batch is closed at this size, so that a node works on one while the next is in transit.
 BATCH_BYTES_TARGET = 1024 * 1024
+EARLIER_CALL = 0  # In `Append.open`, this stands for the attempts of the call that an append retries.
 
 assert SESSION_WINDOW <= BATCH_APPENDS_MAX  # so batches need a limit only on their bytes
 
@@ -91,6 +96,7 @@ class Writer:
         self._in_flight: deque[int] = deque()  # the last number of each batch of this epoch that may be unanswered
         # The code and text of the last refusal. It is cleared when an append succeeds or none is left.
         self.refusal: tuple[int, str] | None = None
+        self.limit: LimitRefusal | None = None  # set from such a refusal until its epoch has all answers
         self.session_lost = False  # the node has forgotten the session, and its last answers are awaited
         self._orphans: list[Append] = []  # appends that the lost session refused, to be resent in a new one
         self.in_doubt_appends = InDoubtAppends()  # the outcome probes that it starts are kept in `unsettled`
@@ -137,6 +143,7 @@ class Writer:
         self.target = target
         self.target_term = term
         self.epoch = next(self._epochs)
+        self.limit = None
         self._unsent = deque(self.unsettled.values())
         self._in_flight.clear()
 
@@ -352,6 +359,10 @@ class Writer:
             if append.refusal is None or append.refusal[0] == code:
                 append.refusal = code, elsewhere(self.partition, leader)
             return Rejection(code, leader, int(answer[3]))
+        if code in LIMITED and answer[4:]:
+            self._resolve_attempt(append, epoch)
+            self.limit = LimitRefusal(*map(str, answer[2:5])) if epoch == self.epoch else self.limit
+            return Rejection(code)
         refusal = (code, str(answer[2]) if len(answer) > 2 else "")  # noqa: PLR2004 - the text
         if code not in (Code.EPOCH, Code.DEADLINE_PAST):
             self.refusal = refusal
@@ -385,6 +396,26 @@ class Writer:
     @staticmethod
     def _resolve_attempt(append: Append, epoch: int) -> None:
         append.open = tuple(sent for sent in append.open if sent != epoch)
+
+    def settle_limit(self, now_us: int, completed: list[Call]) -> bool:
+        """Fail the appends that `limit` covers, and return whether the next epoch may begin.
+
+        It must wait for the answers of this one, because appends that are resent in doubt pass all limits. The retry
+        of a call with an unknown outcome is made to pass in that way.
+        """
+        assert self.limit is not None
+        held = (*self.unsettled.values(), *self.waiting)
+        failed = [each for each in held if self.limit.fails(each, now_us) and not self._is_in_doubt(each)]
+        for append in failed:
+            append.error = self.limit.error(append.describe())
+        self._remove_expired(failed, now_us)
+        completed.extend(failed)
+        if any(self.epoch in append.open for append in self.unsettled.values()):
+            return False
+        for append in filter(self._is_in_doubt, self.unsettled.values()):
+            append.open = append.open or (EARLIER_CALL,)
+        self.limit = None
+        return True
 
     # ── a lost session ──────────────────────────────────────────────────────────────────────────────────────────────
 

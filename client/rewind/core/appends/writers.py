@@ -29,6 +29,9 @@ from rewind_cluster.clock import HybridClock
 from rewind_cluster.protocol.client_messages import AppendsDone
 
 SESSION_TIMEOUT_US = 10_000_000  # this limits the request; the appends that wait for it have their own deadlines
+# After a refusal by a limit a writer pauses this long. It does not back off further, which would delay its deletions.
+LIMIT_PAUSE_US = 50_000
+LIMIT_ANSWERS_US = 5_000_000  # It waits at most this long for the other answers of that epoch.
 
 APPENDS_MIN = 64  # with fewer appends in flight there is little to coalesce, and every delay is noticeable
 WRITERS_MIN = 3  # with fewer writers, batches stay large without coalescing
@@ -117,10 +120,15 @@ class Writers:
 
     def send(self, in_flight: int, completed: list[Call], now_us: int) -> None:
         """Send the batches that are due. `in_flight`: the core's number of calls, those in `completed` included."""
+        if in_flight >= APPENDS_MIN and self._routing.rate_limited:  # Held appends must not make others wait.
+            in_flight -= sum(len(each.waiting) + len(each.unsettled) for each in self if self._has_rate(each))
         if self.coalescer.update(now_us, in_flight, len(self.by_partition), some_completed=bool(completed)):
             self.dirty.update(dict.fromkeys(self._lingering))
         while self.dirty:
             self._send_due(self.dirty.popitem()[0], completed, now_us)
+
+    def _has_rate(self, writer: Writer) -> bool:
+        return writer.origin.context in self._routing.rate_limited
 
     def _send_due(self, writer: Writer, completed: list[Call], now_us: int) -> None:
         """Send what a writer has to send, if it has a leader and a session."""
@@ -136,7 +144,7 @@ class Writers:
         if target is None:
             return
         due_us = writer.due_us(now_us)
-        in_round, waiting = self.coalescer.applies_to(writer), len(writer.waiting)
+        in_round, waiting = self.coalescer.applies_to(writer) and not self._has_rate(writer), len(writer.waiting)
         if in_round:
             due_us = self.coalescer.join(now_us)
         if target.level < feature_levels.V0_4 and writer.has_unsupported and not target.confirm_level(now_us):
@@ -207,6 +215,9 @@ class Writers:
         rejection = writer.answered(message.epoch, message.answers, completed)
         if rejection is not None:
             self._rejected(writer, rejection, now_us)
+        if writer.limit is not None:
+            writer.resume_us = now_us + (LIMIT_PAUSE_US if writer.settle_limit(now_us, completed) else LIMIT_ANSWERS_US)
+            writer.backoff, self.has_changes = None, True
         if writer.waiting or writer.unsettled or writer.session_lost:
             self.dirty[writer] = None
         elif self._passes_sessions:
@@ -247,6 +258,8 @@ class Writers:
                 writer.lose_target()
                 self.coalescer.awaited.discard(writer)
                 self.dirty[writer] = None
+            elif writer.limit is not None and self._routing.leader(writer.partition).node_id == connection.node_id:
+                writer.resume_us = 0  # The answers that it waits for will not come.
 
     def wake_stalled(self) -> None:
         """Schedule the stalled writers."""
@@ -267,10 +280,11 @@ class Writers:
 
     def expire(self, now_us: int, completed: list[Call], reason: str) -> list[int | None]:
         """End the appends whose deadline has passed and return the earliest deadline left of each writer."""
-        deadlines = [
-            writer.expire(now_us, completed, self._connections.explain_missing_leader(reason, writer.partition))
-            for writer in self
-        ]
+        deadlines = []
+        for writer in self:
+            text = self._connections.explain_missing_leader(reason, writer.partition)
+            text += "; its context has a rate limit" if self._has_rate(writer) else ""
+            deadlines.append(writer.expire(now_us, completed, text))
         self.dirty.update(dict.fromkeys(writer for writer in self if writer.session_lost or writer.has_work))
         return deadlines
 

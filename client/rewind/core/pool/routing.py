@@ -47,6 +47,7 @@ class Routing:
         # partitions that each partition of that cluster has been split into since; 1 if the map gives none.
         self.ancestors: dict[str, int] = {}
         self.expiring: frozenset[int] = frozenset()  # the contexts whose events may expire, or may have expired
+        self.rate_limited: frozenset[int] = frozenset()  # the contexts whose appends may be held; for any thread
         self.slots: Slots | None = None
         self.partitions: tuple[int, ...] = ()
         self.addresses: dict[str, str] = {}  # this and `names` are keyed by node ID
@@ -108,4 +109,5 @@ class Routing:
             zip(message.ancestors, message.splits, strict=False)
         )
         self.expiring = frozenset(message.expiring)
+        self.rate_limited = frozenset(message.rate_limited)
         self.index = message.index

@@ -19,11 +19,9 @@ from typing import Any, get_args
 from msgspec.structs import replace
 
 from rewind_cluster import feature_levels
-from rewind_cluster.batches import FRAMES_PER_RUN, AppendRun, unpack_runs
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import Change
 from rewind_cluster.errors import ClusterError, ProtocolError, TooLargeError
-from rewind_cluster.feature_levels import V0_7
 from rewind_cluster.names import (
     CLIENT_ID_MAX,
     CLUSTER_ID_SHOWN_MAX,
@@ -32,6 +30,7 @@ from rewind_cluster.names import (
     check_context_name,
     check_stream_name,
 )
+from rewind_cluster.planning.limits import VERB as LIMIT_VERB
 from rewind_cluster.protocol.client_messages import (
     CLIENT_CODEC,
     PING_INTERVAL_US,
@@ -71,16 +70,17 @@ from rewind_cluster.wire import PROTOCOL_VERSIONS, TEXT_BYTES_MAX
 from rewind_node.access.administration import ACCESS_VERBS, Administration
 from rewind_node.access.authorization import UNKNOWN_KEY, Authorizer
 from rewind_node.access.overview import sees_everything, status_for
+from rewind_node.core.handlers.append_requests import AppendRequests
 from rewind_node.core.handlers.backups import BackupRequests
 from rewind_node.core.handlers.cuts import Cuts
-from rewind_node.core.handlers.deferred_appends import DeferredAppends
+from rewind_node.core.handlers.deadlines import is_expired
 from rewind_node.core.handlers.group_protocol import GroupProtocol, GroupRequest
-from rewind_node.core.handlers.levels import LAGGING, awaits_level, query_refusal
-from rewind_node.core.handlers.operating import operate
+from rewind_node.core.handlers.levels import query_refusal
+from rewind_node.core.handlers.operating import limit_context, operate
 from rewind_node.core.handlers.subscriptions import Subscriptions
 from rewind_node.health.status import status
 from rewind_node.maintenance.throttle import BackgroundThrottle
-from rewind_node.network.clients import Client, SendEpoch
+from rewind_node.network.clients import Client
 from rewind_node.network.frames import ANONYMOUS, GENERATED_ROUTE_PREFIX, Caller, Frames
 from rewind_node.partition.control_partition import Reply, listing
 from rewind_node.partition.data_partition import DataPartition
@@ -100,7 +100,6 @@ CLIENTS_MAX = 4096  # counts connections that have a state; an application proce
 PROBE_AFTER_US = 2 * PING_INTERVAL_US  # a client that is silent for longer is probed once per ping interval
 SILENCE_US_MAX = 300 * 1_000_000  # the largest message takes less than half this time at 1 Mbit/s
 LEADER_SEARCH_US = 500_000  # a client that still asks a follower this long after its `Hello` cannot reach the leader
-DEADLINE_AHEAD_MAX_US = 3600 * 1_000_000  # no request occupies a queue for longer than an hour
 SUPERSEDED = (
     "cluster {} was recovered or restored as cluster {}, and this program may have seen events that were lost: "
     "restart it"
@@ -119,7 +118,7 @@ class ClientProtocol:
         self._announced: MapIs | None = None
         self._authorizer = Authorizer(state)
         self.administration = Administration(state)
-        self.deferred_appends = DeferredAppends(state, self._submit)
+        self.appends = AppendRequests(state, self._refuse_malformed)
         self._groups = GroupProtocol(state, self._fail)
         backups = BackupRequests(state, throttle)
         self._handlers: dict[type[Any], Handler] = {
@@ -133,7 +132,7 @@ class ClientProtocol:
             ListContexts: self._with_deadline(self._list_contexts),
             Operate: self._with_deadline(self._operate),
             OpenSession: self._with_deadline(self._open_session),
-            AppendBatch: self._append,
+            AppendBatch: self.appends.handle,
             **dict.fromkeys(get_args(Read), self._with_deadline(self._read)),
             **dict.fromkeys(get_args(GroupRequest), self._with_deadline(self._group)),
             Cut: self._with_deadline(lambda client, message, _: cuts.handle(client, message)),
@@ -172,14 +171,6 @@ class ClientProtocol:
         except ProtocolError as error:
             self._refuse_malformed(route, error)
 
-    def resume_appends(self) -> None:
-        """Give the appends that wait for the disk another attempt."""
-        for client, partition in list(self.deferred_appends.queues):
-            try:
-                self.deferred_appends.resume(client, partition)
-            except ProtocolError as error:
-                self._refuse_malformed(client.route, error)
-
     def _refuse_malformed(self, route: bytes, error: ProtocolError) -> None:
         self._refuse(route, "malformed", f"{error}; the client does not follow the protocol")
 
@@ -193,7 +184,7 @@ class ClientProtocol:
         if client is not None:
             client.ended = client.user is not None
             client.close()
-            self.deferred_appends.client_gone(client)
+            self.appends.client_gone(client)
         return client
 
     def reauthorize(self, *, keys_changed: bool) -> None:
@@ -272,6 +263,7 @@ class ClientProtocol:
             ancestors=tuple(ancestor.cluster_id for ancestor in state.cluster_map.bootstrap_record.ancestors),
             expiring=tuple(state.cluster_map.retentions),
             splits=tuple(ancestor.split for ancestor in state.cluster_map.bootstrap_record.ancestors),
+            rate_limited=tuple(context for context, each in state.cluster_map.limited_contexts.items() if each.rate),
         )
 
     # Handshake.
@@ -335,16 +327,11 @@ class ClientProtocol:
 
     # Deadlines.
 
-    def _is_expired(self, deadline_us: int) -> bool:
-        """Return whether a deadline has passed, or is so far ahead that it cannot be meant for this node's clock."""
-        now_us = self._state.now_us
-        return not now_us <= deadline_us <= now_us + DEADLINE_AHEAD_MAX_US
-
     def _with_deadline(self, handler: Handler) -> Handler:
         """Wrap a handler so that it rejects requests that arrive after their deadline."""
 
         def handle(client: Client, message: Any, frames: Frames) -> None:
-            if self._is_expired(message.deadline_us):
+            if is_expired(message.deadline_us, self._state.now_us):
                 self._fail(client, message.request, Code.DEADLINE_PAST, "the request arrived after its deadline")
             else:
                 handler(client, message, frames)
@@ -485,7 +472,8 @@ class ClientProtocol:
         if control is None or not control.leading:
             self._fail(client, message.request, Code.NOT_LEADER, "ask the leader of partition 0", CONTROL)
         else:
-            begin = self.administration.operate if message.verb in ACCESS_VERBS else partial(operate, self._state)
+            other = partial(limit_context if message.verb == LIMIT_VERB else operate, self._state)
+            begin = self.administration.operate if message.verb in ACCESS_VERBS else other
             begin(
                 control,
                 client,
@@ -515,54 +503,6 @@ class ClientProtocol:
     def _fail_without_replica(self, client: Client, request: int, partition: int) -> None:
         code = Code.DAMAGED if partition in self._state.repairs else Code.NOT_READY
         self._fail(client, request, code, "no sound replica of the partition is here", partition)
-
-    def _append(self, client: Client, batch: AppendBatch, frames: Frames) -> None:
-        state, deferred = self._state, self.deferred_appends
-        replica = state.replicas.get(batch.partition)
-        if (
-            len(frames) == FRAMES_PER_RUN
-            and type(replica) is DataPartition
-            and not (deferred.queues or state.conflict or state.storage_full or state.peers.full)
-            and 0 <= batch.deadline_us - state.now_us <= DEADLINE_AHEAD_MAX_US
-            and replica.append_single(client, batch, frames[0], frames[1])
-        ):
-            state.steady_leaders[batch.partition] = replica
-            state.observe_client(batch.clock)
-            state.metrics.append_requests += 1
-            return
-        runs = unpack_runs(frames)
-        state.observe_client(batch.clock)
-        for run in runs:
-            state.metrics.append_requests += run.append_count
-        is_behind_others = deferred.queues and (client, batch.partition) in deferred.queues
-        if rest := runs if is_behind_others else self._submit(client, batch, runs):
-            deferred.add(client, batch, rest, sum(map(len, frames)))
-
-    # Short form: the start of `_append`.
-    def _submit(self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun]) -> Sequence[AppendRun]:
-        """Pass appends to their replica or refuse them, and return those that wait for the disk."""
-        state = self._state
-        replica = state.replicas.get(batch.partition)
-        if type(replica) is not DataPartition:
-            self._refuse_batch(client, batch, runs, Code.NOT_READY, "no replica of the partition is here")
-        elif state.conflict:
-            self._refuse_batch(client, batch, runs, Code.NOT_READY, state.conflict)
-        elif self._is_expired(batch.deadline_us):
-            self._refuse_batch(client, batch, runs, Code.DEADLINE_PAST, "it arrived after its deadline")
-        elif state.map and state.map.level < V0_7 and replica.leading and any(map(partial(awaits_level, state), runs)):
-            self._refuse_batch(client, batch, runs, *LAGGING)
-        else:
-            state.wake(replica)
-            return replica.append(client, batch, runs, state.leaders.of(batch.partition))
-        return ()
-
-    def _refuse_batch(
-        self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun], code: Code, text: str
-    ) -> None:
-        if self._state.map is not None and batch.partition in self._state.map.partitions:
-            client.refuse_epoch(batch.partition, batch.epoch)
-        send_epoch = SendEpoch(client, batch.partition, batch.session, batch.epoch)
-        self._state.outbox.refuse(send_epoch, runs, (code, text), (code, text))
 
     def _read(self, client: Client, message: Read, _frames: Frames) -> None:
         state = self._state

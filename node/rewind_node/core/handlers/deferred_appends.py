@@ -27,6 +27,11 @@ RUN_BYTES, PART_BYTES = 2048, 512  # the memory of a decoded run and of each of 
 Submit = Callable[[Client, AppendBatch, Sequence[AppendRun]], Sequence[AppendRun]]
 
 
+def memory_of(runs: Sequence[AppendRun], message_bytes: int) -> int:
+    """Return about how many bytes a batch takes while it waits."""
+    return message_bytes + RUN_BYTES + sum(RUN_BYTES + PART_BYTES * len(run.streams) for run in runs)
+
+
 @dataclass(slots=True)
 class _Batch:
     """The rest of a batch. `stored` has the contexts and streams whose versions are on disk."""
@@ -62,7 +67,7 @@ class DeferredAppends:
         if (leader := self._leader(header.partition)) is not None:
             streams = [stream for run in runs for stream in run.streams]
             stored = [(header.context, each) for each in leader.index.streams.only_stored(header.context, streams)]
-        size = message_bytes + RUN_BYTES + sum(RUN_BYTES + PART_BYTES * len(run.streams) for run in runs)
+        size = memory_of(runs, message_bytes)
         queue = self.queues.setdefault((client, header.partition), _Queue())
         queue.batches.append(_Batch(header, runs, size, stored, deque(stored), self._state.now_us))
         queue.size += size

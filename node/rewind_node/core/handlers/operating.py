@@ -10,6 +10,7 @@ from dataclasses import replace
 from rewind_cluster.control_records import Change
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.planning.forecast import Forecast, remarks_on
+from rewind_cluster.planning.limits import changed_limits
 from rewind_cluster.planning.operations import changes_for
 from rewind_cluster.protocol.client_messages import Code, Operate, OperateDone
 from rewind_node.access.user_files import UserFiles
@@ -31,6 +32,31 @@ def operate(state: State, control: ControlPartition, client: Client, message: Op
         fail(Code.INVALID, str(error))
     else:
         command.queue_step()
+
+
+def limit_context(state: State, control: ControlPartition, client: Client, message: Operate, fail: Fail) -> None:
+    """Change the limits of a context, and reply with them. No replica moves, so there is nothing to forecast."""
+    result: dict[str, object] = {}
+
+    def validate() -> Sequence[Change]:
+        limits = changed_limits(control.map, message.arguments)
+        sizes = {"max_bytes": limits.max_bytes or None, "rate": limits.rate or None}
+        result.update(name=limits.name, **sizes)
+        if message.dry_run:
+            return ()
+        state.log.info("accepted a change of limits", context=limits.name, **sizes, **client.identity, audit=True)
+        return [limits]  # Unchanged limits are logged too, because only a commit proves that this node still leads.
+
+    def reply(code: Code, text: str) -> None:
+        if code is Code.OK:
+            state.outbox.send(client, OperateDone(message.request, [], result))
+        else:
+            fail(code, text)
+
+    if control.map.first_changes():
+        fail(Code.NOT_READY, "the cluster is bootstrapping")
+    else:
+        control.change(validate, reply)
 
 
 class _Command:

@@ -37,6 +37,7 @@ from rewind_cluster.protocol.peer_messages import (
     PeerHelloRequired,
     PeerLookup,
     PeerRefused,
+    PeerSizes,
     PeerStatus,
     PeerWelcome,
     RaftBatch,
@@ -120,6 +121,7 @@ class PeerProtocol:
             RaftBatch: self._raft,
             InlineRaftBatch: self._raft,
             PeerStatus: self._status,
+            PeerSizes: self._sizes,
             PeerAccess: self._access,
             FetchEntries: self._fetch,
             PeerLookup: self._lookup,
@@ -540,6 +542,13 @@ class PeerProtocol:
     def _is_in_map(self, node_id: str) -> bool:
         """Return whether a node is a member. No state is kept for others, because their number is unbounded."""
         return self._state.map is not None and node_id in self._state.map.nodes
+
+    def _sizes(self, route: bytes, message: PeerSizes, _frames: Iterator[bytes]) -> None:
+        self._check_cluster(message.cluster_id)
+        state = self._state
+        for report in message.reports if self._is_in_map(state.peers.routes[route]) else ():
+            if report.partition in state.cluster_map.partitions:
+                state.stored_bytes.record(report)
 
     def _status(self, route: bytes, message: PeerStatus, _frames: Iterator[bytes]) -> None:
         self._check_cluster(message.cluster_id)

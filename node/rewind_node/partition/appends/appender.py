@@ -4,7 +4,7 @@ An append goes through three stages, which are the sections of `Appender`:
 
 1. *Accepting.* `append` gets a batch of *runs*: consecutive appends of one client session. It validates them against
    the end of the log, committed or not, so that every logged entry is valid. `_accept_run` is the fast path, which
-   takes a whole run. Retries, refusals, marks, deletions and conditions go through `_append_single`, one by one.
+   takes a whole run. Retries, refusals, marks, deletions and conditions go through `_accept_or_refuse`, one by one.
    Accepted runs collect in a `Draft` for each context. If one has to wait for the disk, the batch's rest is deferred.
 2. *Proposing.* At the end of the turn, `close_turn` makes one log entry of each draft.
 3. *Answering.* An accepted append is answered when its entry is committed. A refusal that depends on the state waits
@@ -14,6 +14,8 @@ A client numbers the appends of its session, and may use `SESSION_WINDOW` number
 sends them in order to one leader during a *send epoch*. `refuse` ends the epoch, so that no append overtakes the
 refused one, and the client resends them all. The code `OPEN` means that an append may or may not take effect. If a
 number comes again with other events, two processes share the session, and the second is sent to open its own.
+
+Whether a context is full is checked last, so that retries, repetitions and conflicts get their usual answers.
 
 `rewind_node.partition.appends.steady` has short forms for single appends. No state here outlives the term.
 """
@@ -29,7 +31,7 @@ from rewind_cluster.columns import unpack_columns
 from rewind_cluster.deletion.records import LowWatermark, pack_watermark
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import ClusterError, DamagedError, ProtocolError
-from rewind_cluster.protocol.client_messages import SESSION_WINDOW, AppendBatch, Code, SessionIs
+from rewind_cluster.protocol.client_messages import SESSION_WINDOW, AppendBatch, Code, Limit, SessionIs
 from rewind_cluster.records import (
     NO_SESSION,
     RUN,
@@ -48,6 +50,7 @@ from rewind_node.partition.appends.append_validation import (
     ValidatedRun,
 )
 from rewind_node.partition.appends.conditions import Conditions, Repetition
+from rewind_node.partition.appends.limiter import Limiter, is_exempt
 from rewind_node.partition.appends.retries import Retries
 from rewind_node.partition.appends.uncommitted_state import (
     EVICTED,
@@ -77,11 +80,19 @@ OPENING_MAX = 1000  # sessions requested in one turn; each takes an entry, and a
 _BODY_BYTES = attrgetter("body_bytes")
 
 
-class _NumberTakenError(Exception):
-    """A sequence number belongs to another append than the one that has come with it. `rest` begins with that one."""
+class _EpochEndError(Exception):
+    """An append ends its send epoch. `rest` has it, and the later appends of its run."""
 
     def __init__(self, rest: Sequence[AppendRun]) -> None:
         self.rest = rest
+
+
+class _NumberTakenError(_EpochEndError):
+    """A sequence number belongs to another append than the one that has come with it."""
+
+
+class _ContextFullError(_EpochEndError):
+    """An append would add events to a context that is full."""
 
 
 class Appender:
@@ -94,6 +105,7 @@ class Appender:
         cluster_map: ClusterMap,
         ranges: RangeReader,
         has_space: Callable[[], bool],
+        limiter: Limiter,
     ) -> None:
         self.term = replica.raft.term
         self.has_proposals = False  # whether there is anything for `close_turn` to propose
@@ -107,6 +119,9 @@ class Appender:
         self._clock = replica.node.clock
         self._outbox = replica.node.outbox
         self._has_space = has_space
+        self._limiter = limiter
+        self._limited = cluster_map.limited_contexts  # an alias, to save the limiter's calls on the hot path
+        self._counters = replica.node.metrics.contexts
         self._audit = partial(replica.node.log.info, audit=True)
         self._conditions = Conditions(index, ranges, self._outbox.check_costs)
         self._overlays = self._conditions.overlays  # an alias, to save a lookup on the hot path
@@ -167,16 +182,26 @@ class Appender:
             self.refuse(send_epoch, runs, Code.SESSION_UNKNOWN, text)
         else:
             session.low = max(session.low, batch.low)
-            for number, run in enumerate(runs, 1):
-                try:
-                    if not self._accept_run(send_epoch, run, context, session) and (
-                        unhandled := self._append_singles(send_epoch, run, context, session)
-                    ):
-                        return self._stop(send_epoch, [*unhandled, *runs[number:]])
-                except _NumberTakenError as error:
-                    text = f"number {error.rest[0].first_sequence} is another append's: was this process cloned?"
-                    self.refuse(send_epoch, [*error.rest, *runs[number:]], Code.SETTLED, text)
-                    break
+            return self._append_runs(send_epoch, runs, context, session)
+        return ()
+
+    def _append_runs(
+        self, send_epoch: SendEpoch, runs: Sequence[AppendRun], context: ContextInfo, session: TailSession
+    ) -> Sequence[AppendRun]:
+        is_full = self._limited and self._limiter.is_full(context.number)
+        for number, run in enumerate(runs, 1):
+            try:
+                if (is_full or not self._accept_run(send_epoch, run, context, session)) and (
+                    unhandled := self._append_singles(send_epoch, run, context, session)
+                ):
+                    return self._stop(send_epoch, [*unhandled, *runs[number:]])
+            except _NumberTakenError as error:
+                text = f"number {error.rest[0].first_sequence} is another append's: was this process cloned?"
+                self.refuse(send_epoch, [*error.rest, *runs[number:]], Code.SETTLED, text)
+                break
+            except _ContextFullError as error:
+                self._limiter.refuse(send_epoch, context.number, [*error.rest, *runs[number:]], Limit.MAX_BYTES)
+                break
         return ()
 
     def _stop(self, send_epoch: SendEpoch, rest: Sequence[AppendRun]) -> Sequence[AppendRun]:
@@ -251,6 +276,8 @@ class Appender:
         if validated is WAITING or validated.mismatch or (validated.tag_count and self.tail_bytes > TAIL_BYTES_MAX):
             return False
         self._write(send_epoch, run, context.number, session, validated)
+        if self._limited:
+            self._limiter.charge(context.number, run)
         return True
 
     def _split(self, send_epoch: SendEpoch, run: AppendRun) -> list[AppendRun]:
@@ -287,9 +314,11 @@ class Appender:
                 continue
             if single.first_sequence >= session.low + SESSION_WINDOW or self.tail_bytes > TAIL_BYTES_MAX:
                 return singles[offset:]
-            self._append_single(send_epoch, single, context, session)
+            if not self._accept_or_refuse(send_epoch, single, context, session):
+                raise _ContextFullError(singles[offset:])
             if send_epoch in self._cache.waits:
                 return singles[offset:]
+            self._limiter.charge(context.number, single)
         return ()
 
     def _owns_number(
@@ -328,10 +357,10 @@ class Appender:
             conflict.join((send_epoch, sequence, sequence), is_open=single.open)
         return conflict is not None
 
-    def _append_single(
+    def _accept_or_refuse(
         self, send_epoch: SendEpoch, single: AppendRun, context: ContextInfo, session: TailSession
-    ) -> None:
-        """Accept or refuse one new append, or do nothing if it waits for the disk."""
+    ) -> bool:
+        """Accept or refuse one new append, unless it waits for the disk. Return False if its context has no room."""
         sequence = single.first_sequence
         try:
             verdict = self._cache.attempt(send_epoch, self._judge, send_epoch.client, context, single, urgent=True)
@@ -339,16 +368,19 @@ class Appender:
             raise  # the replica is corrupt; the append is not at fault
         except ClusterError as error:
             self._outbox.answer(send_epoch, [sequence, ERROR_CODES.get(type(error), Code.INVALID), str(error)])
-            return
+            return True
         if verdict is WAITING:
-            return
+            return True
         validated, obstacle = verdict
         if obstacle is None:
+            if self._limiter.is_full(context.number) and not is_exempt(single):
+                return False
             self._write(send_epoch, single, context.number, session, validated)
         elif isinstance(obstacle, Repetition):
             self._outbox.answer(send_epoch, [sequence, *obstacle.answer])
         else:
             self.conflicts.add(Conflict.of(send_epoch, single, context.number, session.low, obstacle))
+        return True
 
     def _judge(
         self, client: Client, context: ContextInfo, single: AppendRun
@@ -376,6 +408,9 @@ class Appender:
             draft = self._draft(context)
         first, last = run.first_sequence, run.last_sequence
         waiters = [(send_epoch, first, last)]
+        counters = self._counters[context]
+        counters.appends += run.append_count
+        counters.appended_bytes += len(run.events)
         if run.streams:
             offset = draft.event_count
             stored = RecordBatch(

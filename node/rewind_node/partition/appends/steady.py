@@ -61,6 +61,7 @@ class SteadyAppender(Appender):
                         or self.conflicts.highest
                         or self._watermarks
                         or self._overlays
+                        or context in self._limited
                     )
                     and self._has_obstacle(client, batch, sequence)
                 )
@@ -87,16 +88,21 @@ class SteadyAppender(Appender):
         draft.waiters.singles += 1
         session.pending.add(pending)
         session.low, heads[streams[0]] = low, version + count
+        counters = self._counters[context]
+        counters.appends += 1
+        counters.appended_bytes += len(events)
         if tag_count:
             uncommitted.count_tags(draft, tag_count)
         return True
 
     def _has_obstacle(self, client: Client, batch: AppendBatch, sequence: int) -> bool:
-        """Return whether an open draft, a refusal, a watermark or a condition calls for the general way."""
+        """Return whether an open draft, a refusal, a limit, a watermark or a condition calls for the general way."""
         draft = self._drafts.get(batch.context)
         return (
             (draft is not None and (draft.body_bytes > SINGLE_BYTES_MAX or draft.tag_count >= SINGLE_TAGS_MAX))
             or client.refused.get(self._partition, -1) >= batch.epoch
+            or (bool(client.refused) and client.is_epoch_limited(batch))
+            or (batch.context in self._limited and self._limiter.restricts(batch.context))
             or sequence <= self.conflicts.highest.get(batch.session, 0)
             or batch.context in self._overlays
             or (batch.context in self._watermarks and self._is_deleted(batch.context))

@@ -51,6 +51,7 @@ from rewind_node.partition.applied.sessions import (
     marks_outcome,
 )
 from rewind_node.partition.applied.snapshots import Snapshot, SnapshotState, read_snapshot, session_owner, unpack_part
+from rewind_node.partition.indexes.context_sizes import ContextSizes
 from rewind_node.partition.indexes.position_index import PositionIndex
 from rewind_node.partition.indexes.stream_cache import StreamCache
 from rewind_node.partition.indexes.stream_index import StreamIndex
@@ -162,6 +163,7 @@ class EventIndex:
         self.marks = MarkTable(store.marks(partition))
         self.positions = PositionIndex(partition, store)
         self.tags = TagIndex(self.streams)
+        self.sizes = ContextSizes(partition, store, applied)
         self.snapshots = SnapshotState(store, partition)
         self.streams.allows_holes = self.snapshots.horizon > 0
         self.engine = store.engine
@@ -226,6 +228,10 @@ class EventIndex:
             _apply_records(self, entry, records, applied)
         if entry.data[FLAGS_AT] or entry.context in self.tags.starts:  # `has_tags`, without the call
             self.tags.add(entry)
+        if context := entry.context:
+            sizes, size = self.sizes, len(entry.data)
+            sizes.bytes[context] += size
+            sizes.recent[context] += size
         self.applied = entry.index
         return applied
 
@@ -412,6 +418,7 @@ class EventIndex:
         """Start a checkpoint of the applied state, unless one is in progress or nothing has changed."""
         if self._checkpoint is None and self.applied > self.checkpointed:
             self.positions.freeze()
+            self.sizes.freeze()
             expired = self._expired(self.streams.freeze())
             changes = (*self.sessions.take_rows(), *self.groups.take_rows(), self.marks.take_rows())
             if self._replaces_tables:
@@ -455,6 +462,7 @@ class EventIndex:
 
     def _finish_checkpoint(self, checkpoint: Checkpoint) -> None:
         self.positions.write()
+        self.sizes.finish_checkpoint(checkpoint.index)
         self.snapshots.put(checkpoint.snapshots)
         if checkpoint.replaces_tables:
             self._store.delete_snapshot_tables(self.partition)

@@ -264,6 +264,7 @@ class Compaction:
         unchanged = set(map(id, before))
         if changed := [number for number, entry in enumerate(after) if id(entry) not in unchanged]:
             self._store.rewrite_entries(self._partition, after[changed[0] : changed[-1] + 1])
+            self._index.sizes.rewritten(before, after)
             self.freed_bytes += sum(len(entry.data) for entry in before) - sum(len(entry.data) for entry in after)
         for entry in emptied:
             self._merge_positions(entry)

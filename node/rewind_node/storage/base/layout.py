@@ -19,6 +19,7 @@
     marks      partition 2, context 4, mark in UTF-8     value 8
     snapshots  partition 2                               the numbers of `SnapshotRow`, 8 each, then `pending`
     deletions  partition 2, context 4, stream in UTF-8   the stream's deletions, or without a stream the watermark
+    sizes      partition 2, context 4                    bytes 8; for context 0 see `partition.indexes.context_sizes`
 
 Numbers are sizes in bytes; integers are big-endian, so that keys sort as numbers do. The 0x00 cannot occur in a
 stream's name, so a segment's streams sort bytewise and no stream's rows lie between another's. An entry has its own
@@ -51,7 +52,8 @@ GROUPS = "groups"
 MARKS = "marks"
 SNAPSHOTS = "snapshots"
 DELETIONS = "deletions"
-INDEX_TABLES = (STREAMS, FILTERS, SEGMENTS, POSITIONS, SESSIONS, GROUPS, MARKS, SNAPSHOTS, DELETIONS)
+SIZES = "sizes"
+INDEX_TABLES = (STREAMS, FILTERS, SEGMENTS, POSITIONS, SESSIONS, GROUPS, MARKS, SNAPSHOTS, DELETIONS, SIZES)
 SHARED_TABLES = (NODE, RAFT, *INDEX_TABLES)
 LOG_PREFIX = "log:"
 PIECES = "pieces"  # This table exists from format `ENTRIES_IN_PIECES` on.

@@ -42,7 +42,7 @@ from rewind_node.tools.dump.subprocess_isolation import run_isolated
 Line = dict[str, Any]
 
 DAMAGE_FIELD = '"kind": "damage"'  # No name can contain this text, because JSON escapes its quotes.
-LATER_TABLES = (layout.MARKS, layout.SNAPSHOTS, layout.DELETIONS)  # Data of earlier releases lacks these.
+LATER_TABLES = (layout.MARKS, layout.SNAPSHOTS, layout.DELETIONS, layout.SIZES)  # Data of earlier releases lacks these.
 
 UNPACK: dict[str, Callable[[bytes, bytes], object]] = {  # Unpacking an index row also verifies it.
     layout.STREAMS: Block,

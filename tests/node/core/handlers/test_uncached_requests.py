@@ -114,7 +114,7 @@ def answers(writer):
 
 
 def deferred(leader):
-    return leader.core.client_protocol.deferred_appends
+    return leader.core.client_protocol.appends.deferred
 
 
 def to_all(writer, expected):

@@ -1,0 +1,40 @@
+"""`rewind context limit`: limit what one context may store and append."""
+
+import click
+
+from rewind import arguments
+from rewind.cli.cluster_operator import ClusterOperator, Operation
+from rewind.cli.options import Options, pass_options, print_json
+from rewind.errors import InvalidArgument
+from rewind_cluster import feature_levels
+from rewind_cluster.errors import InvalidArgumentError
+from rewind_cluster.planning.limits import VERB, format_limit, parse_limit
+
+
+@click.command("limit")
+@click.argument("name")
+@click.option("--max-bytes", metavar="SIZE|none", help="Refuse new events while it stores this much, such as 20GB.")
+@click.option("--rate", metavar="SIZE|none", help="Let each node accept this much a second, such as 5MB.")
+@pass_options
+def limit(options: Options, name: str, max_bytes: str | None, rate: str | None) -> None:
+    """Show or set the limits of the context NAME.
+
+    A limit that is left out stays as it is, and none lifts it. Limits stay when their context is deleted.
+    """
+    texts = {key: text for key, text in (("max_bytes", max_bytes), ("rate", rate)) if text is not None}
+    try:
+        for key, text in texts.items():
+            parse_limit(key, text)
+    except InvalidArgumentError as error:
+        raise click.UsageError(str(error)) from None
+    operation = Operation(VERB, {"name": arguments.check_context(name), **texts})
+    with ClusterOperator(options.target) as store:
+        if old := [row["name"] for row in store.nodes() if 0 < row.get("level", 0) < feature_levels.V0_8]:
+            raise InvalidArgument(f"limits need version 0.8.0 on all nodes: upgrade {', '.join(old)} first")
+        limits = store.operate(operation, dry_run=not texts).result
+    if options.as_json:
+        print_json(limits)
+        return
+    units = {"max_bytes": "stored", "rate": "a second at each node"}
+    facts = [f"max {format_limit(limits[key])} {unit}" for key, unit in units.items() if limits[key]]
+    click.echo(f"{name}  {', '.join(facts) or 'no limits'}")

@@ -1,0 +1,36 @@
+"""The size counter, which schedules the counting of older entries; see `partition.indexes.context_sizes`."""
+
+from rewind_node.partition.data_partition import DataPartition
+from rewind_node.state import State
+from rewind_node.storage.base.layout import COMPACT_ROWS
+
+
+class SizeCounter:
+    """The counting of one node, replica by replica. The throttle calls `poll` and `work`."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._replicas: list[DataPartition] = []
+
+    @property
+    def has_work(self) -> bool:
+        """Whether a replica has uncounted entries."""
+        return bool(self._replicas)
+
+    def poll(self) -> None:
+        """Find the replicas to count, once their progress can be stored. Leaders go first, because limits need them."""
+        state = self._state
+        replicas = state.replicas.values() if state.store.format >= COMPACT_ROWS and not state.storage_exhausted else ()
+        self._replicas = [each for each in replicas if type(each) is DataPartition and each.index.sizes.uncounted]
+        self._replicas.sort(key=lambda each: each.leading)
+
+    def work(self) -> bool:
+        """Count a slice, and return whether there was one."""
+        while self._replicas:
+            replica = self._replicas[-1]
+            is_in_service = self._state.replicas.get(replica.partition) is replica and replica.damage is None
+            if is_in_service and replica.index.sizes.uncounted:
+                replica.guard(replica.index.sizes.count_slice)
+                return True
+            self._replicas.pop()
+        return False

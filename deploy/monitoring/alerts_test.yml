@@ -292,3 +292,20 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, group: default/mailer}
             exp_annotations: {summary: "partitions are unassigned in the consumer group default/mailer: are its members running?"}
+
+  - name: a context's bytes are added up over the nodes, its limit is not, and a limit of 0 is none
+    interval: 1m
+    input_series:
+      - {series: 'rewind_context_bytes{job="rewind", instance="a", context="orders"}', values: "40x9 46x10"}
+      - {series: 'rewind_context_bytes{job="rewind", instance="b", context="orders"}', values: "45x20"}
+      - {series: 'rewind_context_limit_bytes{job="rewind", instance="a", context="orders"}', values: "100x20"}
+      - {series: 'rewind_context_limit_bytes{job="rewind", instance="b", context="orders"}', values: "100x20"}
+      - {series: 'rewind_context_bytes{job="rewind", instance="a", context="default"}', values: "500x20"}
+      - {series: 'rewind_context_limit_bytes{job="rewind", instance="a", context="default"}', values: "0x20"}
+    alert_rule_test:
+      - {alertname: RewindContextFillsUp, eval_time: 9m, exp_alerts: []}
+      - alertname: RewindContextFillsUp
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind, context: orders}
+            exp_annotations: {summary: "the context orders stores over 90 % of its limit: `rewind context usage`"}

@@ -35,6 +35,7 @@ from rewind.cli.support_bundle import support_bundle
 from rewind.cli.terminal import escaped_output
 from rewind.cli.transfer.export import export
 from rewind.cli.transfer.import_command import import_events
+from rewind.cli.usage import usage
 from rewind.credentials import VARIABLE
 from rewind.errors import InvalidArgument, RewindError
 from rewind.urls import TIMEOUT_DEFAULT_S, parse_target
@@ -47,6 +48,7 @@ EXIT_ERROR = 1
 EXIT_INTERRUPTED = 130  # 128 + SIGINT, the shells' convention
 
 context.add_command(limit)
+context.add_command(usage)
 
 SECTIONS: dict[str, tuple[click.Command, ...]] = {
     "Events": (append, read, tail, streams, marks, sql, import_events, export),

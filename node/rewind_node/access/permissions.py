@@ -12,7 +12,7 @@ from rewind_cluster.access.users import User
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.protocol import client_messages as plain
 from rewind_cluster.protocol import group_messages as groups
-from rewind_cluster.protocol import ranges
+from rewind_cluster.protocol import ranges, usage
 from rewind_cluster.protocol.client_messages import Code
 from rewind_node.partition.deletion.contexts import missing_context_error
 
@@ -123,6 +123,7 @@ CHECKS: dict[type[Any], Check] = {
     plain.GetMap: _anybody,
     plain.GetStatus: _anybody,
     plain.ListContexts: _anybody,
+    usage.GetUsage: _anybody,
     plain.FindContext: _any_permission,
     plain.CreateContext: _administer_named,
     plain.DeleteContext: _administer_named,

@@ -11,6 +11,7 @@ import re
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from http import HTTPStatus
 from typing import Any, Self
 from uuid import UUID
@@ -22,6 +23,7 @@ from rewind_cluster.clock import COUNTER_BITS, TIMESTAMP_MAX
 from rewind_cluster.errors import ClusterError
 from rewind_cluster.names import DEFAULT_CONTEXT, check_context_name, check_stream_name, check_type_name
 from rewind_cluster.protocol.group_messages import check_group_name
+from rewind_cluster.protocol.usage import NodeUsage, sum_usage
 from rewind_cluster.tags import check_tags, split_tags
 from rewind_cluster.util.formatting import EPOCH, MICROSECOND, parse_iso_time
 from rewind_node.admin.lookup_client import LookupClient
@@ -36,6 +38,7 @@ from rewind_node.admin.lookups import (
     FindRange,
     FindStreams,
     FindUnsettled,
+    FindUsage,
     FindVersions,
     ParkedEvent,
     Positions,
@@ -96,8 +99,13 @@ async def contexts(node: LookupClient, may_read: Callable[[str], bool]) -> dict[
     return {"contexts": sorted(name for name, *_ in await node.ask(FindContexts, None) if may_read(name))}
 
 
-async def positions(node: LookupClient, query: Query, may_read: Callable[[str], bool]) -> dict[str, Any]:
-    """Return a page of the contexts that may be read and sort after `after`, with their positions and retention."""
+async def positions(
+    node: LookupClient, query: Query, may_read: Callable[[str], bool], nodes: Mapping[str, str]
+) -> dict[str, Any]:
+    """Return a page of the contexts that may be read and sort after `after`, with positions, retention and usage.
+
+    `nodes` has the names of the cluster's nodes, by ID.
+    """
     known = await node.ask(FindContexts, None, True)
     rows = sorted(row for row in known if row.name > query.get("after", "") and may_read(row.name))
     names: dict[int, list[str]] = defaultdict(list)
@@ -105,12 +113,29 @@ async def positions(node: LookupClient, query: Query, may_read: Callable[[str], 
         for number in range(row.first_partition, row.last_partition + 1):
             names[number].append(row.name)
     partitions = _Partitions(node, DEFAULT_CONTEXT, names)
-    answers = await partitions.ask(FindPositions, {number: (each,) for number, each in names.items()})
+    answers, parts = await asyncio.gather(
+        partitions.ask(FindPositions, {number: (each,) for number, each in names.items()}),
+        _usage_by_node(node, nodes, [row.name for row in rows[:PAGE]]),
+    )
+    usage = sum_usage(parts.values(), len(nodes))
     return {
-        "contexts": [_context(row, answers) for row in rows[:PAGE]],
+        "contexts": [{**_context(row, answers), "usage": usage.get(row.name)} for row in rows[:PAGE]],
         "more": len(rows) > PAGE,
         "missing_partitions": sorted(partitions.missing),
+        "missing_nodes": sorted(nodes[each] for each in nodes.keys() - parts.keys()),
     }
+
+
+async def _usage_by_node(node: LookupClient, node_ids: Collection[str], names: list[str]) -> dict[str, NodeUsage]:
+    """Ask several nodes at once for the usage of some contexts, and return the answers that come."""
+    parts = {}
+
+    async def ask(node_id: str) -> None:
+        with suppress(HTTPException):
+            parts[node_id] = await node.ask(FindUsage, node_id, names)
+
+    await asyncio.gather(*map(ask, node_ids))
+    return parts
 
 
 def _context(row: ContextRow, answers: Mapping[int, Mapping[str, Positions]]) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from http import HTTPStatus
 from itertools import islice
 from typing import Any
 
+from rewind_cluster import feature_levels
 from rewind_cluster.cluster_map import ClusterMap, ContextInfo
 from rewind_cluster.columns import Events, unpack_events
 from rewind_cluster.control_records import Retention
@@ -31,6 +32,7 @@ from rewind_node.admin.lookups import (
     FindRange,
     FindStreams,
     FindUnsettled,
+    FindUsage,
     FindVersions,
     Found,
     LookupSince06,
@@ -43,6 +45,7 @@ from rewind_node.admin.lookups import (
     StreamsPage,
     UnsettledEvent,
 )
+from rewind_node.health.context_usage import node_usage
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.read_replies import NAMES_MAX
 from rewind_node.partition.reads.range_reader import Limits, Range
@@ -74,6 +77,20 @@ def _context_row(cluster_map: ClusterMap, context: ContextInfo) -> ContextRow:
     first, last = context.partition or 1, context.partition or len(cluster_map.partitions)
     retention = cluster_map.retentions.get(context.number, Retention(context.number))
     return ContextRow(context.name, first, last, bool(context.partition), retention.max_age_us, retention.max_events)
+
+
+def usage_node(state: State, lookup: FindUsage) -> str:
+    """Return the node that is asked for. If it would not answer, return this one, which then refuses at once."""
+    known = state.map.nodes.get(lookup.node_id) if state.map else None
+    answers = known and known.level >= feature_levels.V0_8 and known.id in state.peers.current_reports(state.now_us)
+    return lookup.node_id if answers else state.me.id
+
+
+def find_usage(state: State, lookup: FindUsage) -> Found | NotFound:
+    """Return this node's part of the usage of some contexts, if it is the node that is asked for."""
+    if state.map is None or lookup.node_id != state.me.id:
+        return NotFound(lookup.request, HTTPStatus.SERVICE_UNAVAILABLE, "the node is out of reach, or too old")
+    return Found(lookup.request, node_usage(state, lookup.names))
 
 
 def best_node(state: State, lookup: PartitionLookup) -> str:

@@ -11,8 +11,8 @@ from typing import Protocol
 
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.protocol.peer_messages import PeerFound, PeerLookup
-from rewind_node.admin.lookup_execution import best_node, find, find_contexts
-from rewind_node.admin.lookups import LOOKUP_CODEC, FindContexts, LogLine, PartitionLookup, StatusWanted
+from rewind_node.admin.lookup_execution import best_node, find, find_contexts, find_usage, usage_node
+from rewind_node.admin.lookups import LOOKUP_CODEC, FindContexts, FindUsage, LogLine, PartitionLookup, StatusWanted
 from rewind_node.state import State
 from rewind_node.storage.base.page_cache import WAITING
 
@@ -91,21 +91,24 @@ class LookupScheduler:
         """
         state, lookup = self._state, LOOKUP_CODEC.decode(packed, LOOKUP_BYTES_MAX)
         if route is not None:
-            return not isinstance(lookup, PartitionLookup) or self._answer(route, lookup)
+            return not isinstance(lookup, PartitionLookup | FindUsage) or self._answer(route, lookup)
         if isinstance(lookup, LogLine):
             (state.log.warning if lookup.is_warning else state.log.info)(lookup.text, **lookup.details)
         elif isinstance(lookup, FindContexts):
             self._channel.send(LOOKUP_CODEC.encode(find_contexts(state, lookup)))
         # There is no link if this node itself is the best.
-        elif link := state.peers.link_to(best_node(state, lookup)):
+        elif link := state.peers.link_to(self._answering_node(lookup)):
             state.peers.send(link, PeerLookup(state.cluster_id, packed))
         else:
             return self._answer(None, lookup)
         return True
 
-    def _answer(self, route: bytes | None, lookup: PartitionLookup) -> bool:
+    def _answering_node(self, lookup: PartitionLookup | FindUsage) -> str:
+        return usage_node(self._state, lookup) if isinstance(lookup, FindUsage) else best_node(self._state, lookup)
+
+    def _answer(self, route: bytes | None, lookup: PartitionLookup | FindUsage) -> bool:
         state = self._state
-        found = find(state, lookup)
+        found = find_usage(state, lookup) if isinstance(lookup, FindUsage) else find(state, lookup)
         if found is WAITING:
             return False
         if route is None:

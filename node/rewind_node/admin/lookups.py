@@ -6,6 +6,7 @@ one partition. If another node has the better replica, the lookup is forwarded u
 
 from typing import Any, NamedTuple, TypedDict
 
+from rewind_cluster.protocol.usage import Names, NodeUsage
 from rewind_cluster.wire import Codec, Items, message
 
 LOOKUP_CODEC = Codec()
@@ -143,6 +144,15 @@ class NotFound:
     text: str
 
 
+@message(LOOKUP_CODEC, 12)
+class FindUsage:
+    """Asks the node with this ID for its `NodeUsage`. Nodes before version 0.8.0 do not answer."""
+
+    request: int
+    node_id: str
+    names: Names
+
+
 @message(LOOKUP_CODEC, 20)
 class LogLine:
     """A line for the node's log, because the HTTP process has none of its own. There is no reply."""
@@ -242,5 +252,6 @@ RESULT_TYPES: dict[type[Any], Any] = {
     FindMatches: RangePage,
     FindUnsettled: list[UnsettledEvent] | None,
     FindPositions: dict[str, Positions],
+    FindUsage: NodeUsage,
     FindParked: tuple[int | None, list[ParkedEvent]],
 }

@@ -30,6 +30,7 @@ from rewind_node.admin.channel import LENGTH, Channel
 from rewind_node.config.addresses import join
 from rewind_node.config.options import HttpOptions
 from rewind_node.exits import AddressUnavailableError
+from rewind_node.health.context_usage import context_table
 from rewind_node.health.readiness import reasons_not_ready, vanished_peers
 from rewind_node.health.status import status
 from rewind_node.keys.certificates import read_certificate
@@ -182,7 +183,8 @@ def snapshot(state: State, *, with_status: bool = True) -> dict[str, Any]:
     node's monotonic clock. `tokens_behind` is the error text for unknown tokens while the map may be outdated.
 
     Most snapshots have no status document, because building it twice a second would be a third of an idle node's work,
-    and more with many partitions. The HTTP process asks for one when a request needs it.
+    and more with many partitions. The HTTP process asks for one when a request needs it. The metrics of `contexts`
+    come with it.
     """
     reasons = reasons_not_ready(state)
     reports = state.peers.current_reports(state.now_us)
@@ -195,7 +197,7 @@ def snapshot(state: State, *, with_status: bool = True) -> dict[str, Any]:
         "ready": not reasons,
         "reasons": reasons,
         "vanished": vanished_peers(state),
-        **({"status": status(state)} if with_status else {}),
+        **({"status": status(state), "contexts": context_table(state)} if with_status else {}),
         "metrics": state.metrics.snapshot(),
         "tokens": list(state.map.access.tokens.values()) if state.map else [],
         "tokens_behind": "" if is_map_current(state) else NOT_CURRENT,

@@ -11,7 +11,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from rewind_node.base.metrics import DEFINITIONS, PREFIX, Definition
+from rewind_node.base.metrics import DEFINITIONS, PREFIX, Definition, with_contexts
 
 
 class SnapshotCollector(Collector):
@@ -35,7 +35,7 @@ class SnapshotCollector(Collector):
         yield GaugeMetricFamily(PREFIX + "ready", ready, float(bool(snapshot["ready"])))
         attention = "Lines of `rewind status` that need attention, as this node sees it; 0 while all is well."
         yield GaugeMetricFamily(PREFIX + "attention_lines", attention, len(snapshot["status"].get("attention", ())))
-        metrics = snapshot["metrics"]
+        metrics = with_contexts(snapshot["metrics"], snapshot.get("contexts"))
         for name, value in metrics["counters"].items():
             yield _numbers(CounterMetricFamily, _definition("counter", name), value)
         for name, value in metrics["gauges"].items():

@@ -109,7 +109,8 @@ class State:
             self.has_had_status = True
             self._has_status.set()
         else:
-            self.snapshot = {**snapshot, "status": self.snapshot["status"] if self.snapshot else {}}
+            last = self.snapshot or {}
+            self.snapshot = {**snapshot, "status": last.get("status", {}), "contexts": last.get("contexts")}
             self._has_status.clear()
         self.throughput.take(snapshot["appended"])
 
@@ -243,7 +244,9 @@ class Application:
     async def _positions(self, request: Request) -> Response:
         may_read = self._may_read(request)
         async with self._browsing_slot():
-            return JSONResponse(await browsing.positions(self._node, request.query_params, may_read))
+            nodes = self._state.snapshot["status"].get("nodes", ()) if self._state.snapshot else ()
+            names = {node["id"]: node["name"] for node in nodes}
+            return JSONResponse(await browsing.positions(self._node, request.query_params, may_read, names))
 
     async def _browse(self, browse: Browse, request: Request) -> Response:
         self._authorizer.check_events(request, browsing.context_of(request.query_params))

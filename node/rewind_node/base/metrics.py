@@ -5,8 +5,8 @@ The loop counts with plain attributes, without locks: `metrics.events_appended +
 for counters.
 
 Label cardinality is bounded: a `reason` is a constant of this program, never text from the network, and the number of
-groups (`context/group`) is limited. Every reason is exposed from the start as 0, because a query for an increase misses
-a series that appears only with its first event.
+groups (`context/group`) and of labelled contexts is limited. Every reason is exposed from the start as 0, because a
+query for an increase misses a series that appears only with its first event.
 """
 
 # ruff: noqa: RUF009 - `_metric` returns a field, not a shared default.
@@ -15,12 +15,12 @@ from collections import defaultdict, deque
 from dataclasses import dataclass, field, fields
 from functools import partial
 from itertools import accumulate
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
 from rewind_cluster import fast
-from rewind_cluster.protocol.client_messages import Code
+from rewind_cluster.protocol.client_messages import Code, Limit
 from rewind_cluster.protocol.peer_messages import ActivityReport
-from rewind_node.base.context_counters import ContextCounters
+from rewind_node.base.context_counters import ContextCounters, ContextSeries
 from rewind_node.base.process_metrics import process_metrics
 
 PREFIX = "rewind_"
@@ -180,6 +180,10 @@ class Metrics:
     )
     log_lines_lost: int = _counter("log_lines_lost_total", "Lines of this node's log that were dropped.")
     contexts: dict[int, ContextCounters] = field(default_factory=lambda: defaultdict(ContextCounters))
+    context_series: ContextSeries = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.context_series = ContextSeries(self.contexts)
 
     def snapshot(self, *, with_process: bool = False) -> dict[str, dict[str, Any]]:
         """Return all metrics: counters, gauges and histograms, each by name. The admin process adds the process's."""
@@ -202,7 +206,57 @@ class Metrics:
 _ATTRIBUTES: tuple[tuple[str, Definition], ...] = tuple(
     (row.name, row.metadata["definition"]) for row in fields(Metrics) if row.metadata
 )
-DEFINITIONS = {definition.name: definition for _, definition in _ATTRIBUTES}
+
+
+class ContextTable(TypedDict):
+    """The metrics of contexts, as columns with a value for each label. In this form a thousand cost the loop little."""
+
+    labels: list[str]
+    columns: dict[str, list[int]]
+    uncounted_partitions: int
+
+
+def _by_context(name: str, text: str) -> Definition:
+    return Definition("counter" if name.endswith("_total") else "gauge", f"{PREFIX}context_{name}", text, "context")
+
+
+_CONTEXT_COLUMNS = {
+    "bytes": _by_context("bytes", "Size of a context's log entries in partitions led here, before compression."),
+    "limit_bytes": _by_context("limit_bytes", "A context's limit on stored bytes in the whole cluster; 0 for none."),
+    "limit_rate": _by_context("limit_bytes_per_second", "A context's rate limit at each node; 0 for none."),
+    "appends": _by_context("appends_total", "Appends that this node accepted as leader."),
+    "appended_bytes": _by_context("appended_bytes_total", "Size of the events that this node accepted as leader."),
+    "reads": _by_context("reads_total", "Pages of events sent to readers, subscriptions and groups."),
+    "read_bytes": _by_context("read_bytes_total", "Size of the events sent to readers, subscriptions and groups."),
+    "subscriptions": _by_context("subscriptions", "Partitions of subscriptions and groups served by this node."),
+}
+_HELD = _by_context("held_seconds_total", "Time that appends have waited because of the rate limit, added up.")
+_REFUSED = _by_context("refusals_total", "Appends that were refused because of a limit of their context.")
+_UNCOUNTED = Definition(
+    "gauge", PREFIX + "uncounted_partitions", "Partitions led here in which the sizes of contexts are still too low."
+)
+DEFINITIONS = {
+    each.name: each for each in (*dict(_ATTRIBUTES).values(), *_CONTEXT_COLUMNS.values(), _HELD, _REFUSED, _UNCOUNTED)
+}
+
+
+def with_contexts(snapshot: dict[str, dict[str, Any]], table: ContextTable | None) -> dict[str, dict[str, Any]]:
+    """Return a snapshot of `Metrics` with the series of contexts added."""
+    if table is None:
+        return snapshot
+
+    def series(column: str, **labels: str) -> list[Any]:
+        pairs = zip(table["labels"], table["columns"][column], strict=True)
+        return [[{"context": context, **labels}, value] for context, value in pairs]
+
+    snapshot = {kind: dict(metrics) for kind, metrics in snapshot.items()}
+    for column, definition in _CONTEXT_COLUMNS.items():
+        snapshot[definition.kind + "s"][definition.name] = series(column)
+    counters = snapshot["counters"]
+    counters[_HELD.name] = [[labels, held_us / 1e6] for labels, held_us in series("held_us")]
+    counters[_REFUSED.name] = [each for limit in Limit for each in series(f"refused_by_{limit}", limit=limit.value)]
+    snapshot["gauges"][_UNCOUNTED.name] = table["uncounted_partitions"]
+    return snapshot
 
 
 class _Sample(NamedTuple):

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from rewind_cluster import fast, feature_levels
+from rewind_cluster.access.users import User
 from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.layout import Layout
@@ -27,6 +28,7 @@ from rewind_node.health.attention import (
     redundancy_notes,
 )
 from rewind_node.health.backup_age import backup_attention, backup_notes, backup_status
+from rewind_node.health.context_usage import limit_notes
 from rewind_node.health.deletions import deletions_attention, deletions_status
 from rewind_node.health.group_report import group_notes, group_rows
 from rewind_node.health.origin import origin
@@ -64,8 +66,8 @@ class _PartitionReports(NamedTuple):
         return min(100, self.matches.get(node, 0) * 100 // max(self.commit or 0, 1))
 
 
-def status(state: State) -> Status:
-    """Return the status document."""
+def status(state: State, user: User | None = None) -> Status:
+    """Return the status document. With a user, its notes name only the contexts that this user may see."""
     cluster_map, reports = state.map, _fresh_reports(state)
     reported = _by_partition(state, reports)
     work = Work()
@@ -106,6 +108,7 @@ def status(state: State) -> Status:
             *link_notes(nodes, [node for node, each in reports.items() if each.status.link_is_slow]),
             *native_notes(nodes),
             *backup_notes(state),
+            *limit_notes(state, user),
             *group_notes(state, reports),
             *(upgrade_notes(cluster_map) if cluster_map else ()),
         ],

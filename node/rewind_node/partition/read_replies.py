@@ -62,6 +62,7 @@ class ReadReplies:
         self._log = replica.raft.log
         self._clock = replica.node.clock
         self._outbox = replica.node.outbox
+        self._counters = replica.node.metrics.contexts
         self._map = cluster_map
         self._ranges = ranges
 
@@ -129,6 +130,7 @@ class ReadReplies:
             return False
         rows, version, opened_bytes = cached
         self._outbox.send(client, StreamIs(message.request, version, position, False, self._clock.latest), rows)
+        self._counters[message.context].count_read(rows)
         self._outbox.bytes += opened_bytes
         self._outbox.timings.append(timing)
         return True
@@ -160,6 +162,7 @@ class ReadReplies:
             expired,
         )
         self._outbox.send(client, answer, frame)
+        self._counters[message.context].count_read(frame)
         self._outbox.bytes += chunk.opened_bytes  # a small event may be in a large record
 
     def _serve_all(self, client: Client, message: ReadAll) -> None:
@@ -198,7 +201,9 @@ class ReadReplies:
             found.deleted,
             withheld,
         )
-        self._outbox.send(client, answer, found.frame())
+        frame = found.frame()
+        self._outbox.send(client, answer, frame)
+        self._counters[message.context].count_read(frame)
         self._outbox.charge(RANGE_COST_FACTOR * found.cost)
 
     def _serve_names(self, client: Client, message: ListStreams) -> None:

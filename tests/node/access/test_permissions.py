@@ -22,6 +22,7 @@ from rewind_cluster.protocol.client_messages import (
 )
 from rewind_cluster.protocol.group_messages import MEMBER_BYTES, ClaimGroup
 from rewind_cluster.protocol.ranges import WHOLE_LOG, Cut, CutIs
+from rewind_cluster.protocol.usage import GetUsage
 from rewind_node.network.frames import Caller
 
 NOT_FOR_NODES = {
@@ -58,8 +59,9 @@ NOT_FOR_NODES = {
     73,
     81,
     83,
+    87,
 }
-FREE = {"Hello", "Ping", "GetMap", "GetStatus", "ListContexts", "Consumed", "Unsubscribe"}
+FREE = {"Hello", "Ping", "GetMap", "GetStatus", "GetUsage", "ListContexts", "Consumed", "Unsubscribe"}
 KNOWING = {"FindContext", "GetVersion", "GetMarks"}
 READING = {
     "ReadStream",
@@ -153,6 +155,7 @@ def test_of_other_contexts_a_user_learns_no_name_and_no_group(keyed):
     reported = [
         user.ask(host, ListContexts, user.deadline_us),
         user.ask(host, GetStatus, True),
+        user.ask(host, GetUsage, ["default", "salaries"]),
         user.ask(host, GetVersion, partition=1, context=number, stream="a", fresh=True, at_least=0),
     ]
 

@@ -203,10 +203,12 @@ def test_a_group_leads_to_its_oldest_unsettled_event(page):
     expect(page.locator("summary code").first).to_contain_text(str(2**63 + 2))
 
 
-def test_contexts_are_listed_with_positions_and_retention(page):
+def test_contexts_are_listed_with_usage_positions_and_retention(page):
     page.click("#to-contexts")
     expect(page.locator("#stored [data-column=retention]")).to_have_text(["forever", "36 h"])
     expect(page.locator("#stored [data-column=positions]").last).to_have_text("3")
+    expect(page.locator("#stored [data-column=stored]")).to_have_text([re.compile(r"^[\d.]+ M?B$")] * 2)
+    expect(page.locator("#stored [data-column=appended] div").last).to_have_text("1 append")
 
     page.get_by_role("link", name="ledger").click()
 

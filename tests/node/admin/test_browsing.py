@@ -515,6 +515,25 @@ def test_a_partition_that_only_an_older_node_has_is_listed_but_not_searched_or_c
     assert get(other, "positions").json["contexts"][0]["positions"] is None
 
 
+@pytest.mark.parametrize("trouble", ["down", "older"])
+def test_usage_is_added_up_over_the_nodes_and_names_one_that_cannot_answer(apart, trouble):
+    holder, other = apart
+    whole = get(other, "positions").json["contexts"][0]["usage"]
+
+    if trouble == "down":
+        holder.crash()
+    else:
+        nodes = other.state.map.nodes
+        nodes[holder.node_id] = msgspec.structs.replace(nodes[holder.node_id], level=feature_levels.V0_7)
+    answer = get(other, "positions").json
+
+    part = answer["contexts"][0]["usage"]
+    assert (whole["appends"], whole["bytes_complete"], whole["counters_complete"]) == (2, True, True)
+    assert (part["appends"], part["bytes_complete"], part["counters_complete"]) == (1, False, False)
+    assert 0 < part["bytes"] < whole["bytes"]
+    assert answer["missing_nodes"] == [holder.name]
+
+
 def test_the_oldest_unsettled_event_follows_the_parked_ones_and_may_be_deleted(current, named):
     current.cluster.client().append("s", named("a", "b", "c"))
     park(current.cluster, "s", 1)

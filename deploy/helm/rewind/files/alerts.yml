@@ -160,3 +160,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the consumer group {{ $labels.group }} is over 15 minutes behind: `rewind group show`"
+
+      - alert: RewindContextFillsUp
+        expr: >
+          sum by (job, context) (rewind_context_bytes)
+          > 0.9 * (max by (job, context) (rewind_context_limit_bytes) > 0)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the context {{ $labels.context }} stores over 90 % of its limit: `rewind context usage`"

@@ -66,10 +66,12 @@ from rewind_cluster.protocol.client_messages import (
     Welcome,
 )
 from rewind_cluster.protocol.ranges import Consumed, Cut, ReadAll, Subscribe, Unsubscribe
+from rewind_cluster.protocol.usage import GetUsage, UsageIs
 from rewind_cluster.wire import PROTOCOL_VERSIONS, TEXT_BYTES_MAX
 from rewind_node.access.administration import ACCESS_VERBS, Administration
 from rewind_node.access.authorization import UNKNOWN_KEY, Authorizer
 from rewind_node.access.overview import sees_everything, status_for
+from rewind_node.base.metrics import with_contexts
 from rewind_node.core.handlers.append_requests import AppendRequests
 from rewind_node.core.handlers.backups import BackupRequests
 from rewind_node.core.handlers.cuts import Cuts
@@ -78,6 +80,7 @@ from rewind_node.core.handlers.group_protocol import GroupProtocol, GroupRequest
 from rewind_node.core.handlers.levels import query_refusal
 from rewind_node.core.handlers.operating import limit_context, operate
 from rewind_node.core.handlers.subscriptions import Subscriptions
+from rewind_node.health.context_usage import context_table, node_usage
 from rewind_node.health.status import status
 from rewind_node.maintenance.throttle import BackgroundThrottle
 from rewind_node.network.clients import Client
@@ -125,6 +128,7 @@ class ClientProtocol:
             Ping: self._ping,
             GetMap: self._get_map,
             GetStatus: self._get_status,
+            GetUsage: self._get_usage,
             FindContext: self._with_deadline(self._find_context),
             CreateContext: self._with_deadline(self._create_context),
             DeleteContext: self._with_deadline(self._delete_context),
@@ -349,10 +353,14 @@ class ClientProtocol:
         self._state.outbox.send(client, self.map_message(message.request))
 
     def _get_status(self, client: Client, message: GetStatus, _frames: Frames) -> None:
-        document = dict(status_for(client.user, status(self._state)))
+        document = dict(status_for(client.user, status(self._state, client.user)))
         if message.with_metrics and sees_everything(client.user):  # They name the groups of all contexts.
-            document["metrics"] = self._state.metrics.snapshot(with_process=True)
+            metrics = self._state.metrics.snapshot(with_process=True)
+            document["metrics"] = with_contexts(metrics, context_table(self._state))
         self._state.outbox.send(client, StatusIs(message.request, document))
+
+    def _get_usage(self, client: Client, message: GetUsage, _frames: Frames) -> None:
+        self._state.outbox.send(client, UsageIs(message.request, node_usage(self._state, message.names, client.user)))
 
     def _fail(self, client: Client, request: int, code: Code, text: str, partition: int | None = None) -> None:
         state = self._state

@@ -206,6 +206,7 @@ class Subscriptions:
         self._by_client.setdefault(client.route, {})[message.subscription] = subscription
         self._by_partition.setdefault(message.partition, {})[subscription] = None
         self._count += 1
+        self._state.metrics.contexts[message.context].subscriptions += 1
         subscription.queued = True
         self._new.append(subscription)
         self._listen(message.partition)
@@ -279,6 +280,7 @@ class Subscriptions:
     def _remove(self, subscription: Subscription) -> None:
         subscription.ended = True  # a queue may still hold it
         self._count -= 1
+        self._state.metrics.contexts[subscription.context].subscriptions -= 1
         own = self._by_client[subscription.client.route]
         del own[subscription.number]
         self._paused.get(subscription.client.route, {}).pop(subscription, None)
@@ -434,6 +436,7 @@ class Subscriptions:
         if found.rows:
             rows = found.frame()
             state.metrics.events_pushed += found.events
+            state.metrics.contexts[subscription.context].count_read(rows)
             self._pushed[subscription.partition] += found.events
             status = self._status(subscription, replica)
             message = subscription.next_header(position, len(rows), state.now_us, state.clock.latest, 0, status=status)

@@ -45,6 +45,11 @@ class ContextSizes:
         """Whether all applied entries are counted."""
         return not self.uncounted
 
+    @property
+    def total(self) -> int:
+        """The sum of `bytes`, without a pass over all contexts."""
+        return self._total + sum(self._frozen.values()) + sum(self.recent.values())
+
     def _load(self) -> None:
         index = first = stop = 0
         for key, value in scan_verified(self._store.engine, layout.SIZES, self._partition):

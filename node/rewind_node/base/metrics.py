@@ -145,6 +145,7 @@ class Metrics:
     group_lag_s: dict[str, int] = _gauge(
         "group_lag_seconds", "Age of the oldest event that a group has not settled, in partitions led here.", "group"
     )
+    group_ages: dict[int, dict[str, int]] = field(default_factory=dict)  # the same by partition, the stalest first
     group_parked_events: dict[str, int] = _gauge(
         "group_parked_events", "Events that a consumer group has parked, in partitions led here.", "group"
     )

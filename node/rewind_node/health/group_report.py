@@ -15,6 +15,7 @@ from rewind_node.storage.base.page_cache import Waiting
 # A report has at most this many rows. They take at most a fifth of the size limit of a message header, and go to every
 # node each second. `group_notes` says when that is not enough.
 REPORTED_MAX = 4096
+AGE_LOOKUPS = 512  # Measuring ages goes on to the next partition until it has made so many, which take about 10 ms.
 
 
 def measure_groups(state: State) -> None:
@@ -32,22 +33,35 @@ def measure_groups(state: State) -> None:
 
 
 def measure_group_ages(state: State) -> None:
-    """Set each group's lag in seconds: the highest of the partitions that this node leads. This reads their logs."""
-    before, ages = state.metrics.group_lag_s, dict[str, int]()
-    time_us = state.clocks.agreed_us(state.now_us)
+    """Set each group's lag in seconds: the highest of the partitions that this node leads.
+
+    This reads their logs. So if many groups lag, the partitions take turns, and the others keep their last figures.
+    """
+    led = {replica.partition: replica for replica in _led(state)}
+    known = {partition: ages for partition, ages in state.metrics.group_ages.items() if partition in led}
+    by_partition = state.metrics.group_ages = {partition: {} for partition in led if partition not in known} | known
+    time_us, lookups = state.clocks.agreed_us(state.now_us), 0
 
     def measure(replica: DataPartition) -> None:
+        nonlocal lookups
+        before = by_partition.pop(replica.partition)
+        ages = by_partition[replica.partition] = {}
         for (context, group), group_state in replica.index.groups.items():
             name, age_s = f"{_context_name(state, context)}/{group}", 0
             if group_state.lag(replica.index.position(context)) > 0:
                 owner, position = ("age", replica.partition, context, group), group_state.settled_through + 1
                 stamp = state.store.engine.cache.attempt(owner, _timestamp_at, state, replica, context, position)
                 age_s = before.get(name, 0) if isinstance(stamp, Waiting) else (time_us - microseconds(stamp)) // 10**6
-            ages[name] = max(ages.get(name, 0), age_s)
+                lookups += 1
+            ages[name] = age_s
 
-    for replica in _led(state):
-        replica.guard(measure, replica)
-    state.metrics.group_lag_s = ages
+    for partition in list(by_partition):
+        if lookups < AGE_LOOKUPS:
+            led[partition].guard(measure, led[partition])
+    highest = state.metrics.group_lag_s = {}
+    for ages in by_partition.values():
+        for name, age_s in ages.items():
+            highest[name] = max(highest.get(name, 0), age_s)
 
 
 def _timestamp_at(state: State, replica: DataPartition, context: int, position: int) -> int:

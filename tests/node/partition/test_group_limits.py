@@ -148,3 +148,20 @@ def test_the_status_says_when_a_report_has_no_room_for_all_groups(cluster, monke
         shown = status(host.state)
         assert [row["group"] for row in shown["groups"]] == ["a", "b", "c"]
         assert any("groups may be too low" in note for note in shown["notes"]) == (host is not cluster.leader(1))
+
+
+def test_with_many_lagging_groups_the_partitions_take_turns_to_measure_their_ages(make_cluster, named, monkeypatch):
+    monkeypatch.setattr(group_report, "AGE_LOOKUPS", 1)
+    cluster = make_cluster(1).start()
+    client, state, ages = cluster.client("writer"), cluster.hosts[0].state, []
+    for stream in ("far", "by"):
+        client.append(stream, named(stream))
+        partition = cluster.partition_of(stream)
+        ask_leader(cluster, partition, ResetGroup, partition, 1, f"in-{partition}", 0)
+
+    for _ in range(3):
+        cluster.turns(1000)
+        group_report.measure_group_ages(state)
+        ages.append([state.metrics.group_lag_s.get(f"default/in-{partition}") for partition in (1, 2)])
+
+    assert ages == [[1, None], [1, 2], [3, 2]]

@@ -91,10 +91,11 @@ def _cells(row: Row) -> list[str]:
         format_bytes(row["read_bytes"]),
         f"{sum(row['refusals'].values()):,}",
     )
+    mark, stored, limit = "" if row["bytes_complete"] else ">=", row["bytes"], row["max_bytes"]
     return [
         row["name"],
-        ("" if row["bytes_complete"] else ">=") + format_bytes(row["bytes"]),
-        format_limit(row["max_bytes"]) if row["max_bytes"] else "none",
+        mark + format_bytes(stored),
+        f"{mark}{stored * 100 // limit} % of {format_limit(limit)}" if limit else "none",
         f"{format_limit(row['rate'])}/s" if row["rate"] else "none",
         *(("" if row["counters_complete"] else ">=") + each for each in counters),
     ]

@@ -32,14 +32,14 @@ def run(url, capsys):
 
 def test_all_contexts_are_shown_with_their_limits_and_the_largest_comes_first(run, monkeypatch):
     monkeypatch.setattr(usage, "CONTEXTS_ASKED_MAX", 2)
-    run("limit", "large", "--max-bytes", "20GB", "--rate", "5MB")
+    run("limit", "large", "--max-bytes", "1MB", "--rate", "5MB")
 
     code, out, err = run("usage", "--json")
 
     large, small, default = map(json.loads, out.splitlines())
     assert (code, err, small["name"], small["max_bytes"], default["bytes"]) == (0, "", "small", None, 0)
     assert (large["bytes"], large["bytes_complete"]) == (pytest.approx(400_000, rel=0.01), True)
-    assert " ".join(run("usage", "large")[1].split()[10:]) == "large 401 kB 20 GB 5 MB/s 4 401 kB 1 101 kB 0"
+    assert " ".join(run("usage", "large")[1].split()[10:]) == "large 401 kB 40 % of 1 MB 5 MB/s 4 401 kB 1 101 kB 0"
 
 
 def test_an_unknown_context_is_an_error(run):
@@ -63,9 +63,9 @@ def test_a_node_that_does_not_answer_is_named_and_the_counters_are_marked(run, m
 def test_an_unfinished_count_is_marked(run, monkeypatch):
     monkeypatch.setattr("rewind_node.health.context_usage.LedPartition", uncounted)
 
-    code, out, err = run("usage", "large")
+    code, out, err = run("usage", "default")
 
-    assert (code, out.count(">="), ">=401 kB" in out) == (1, 1, True)
+    assert (code, out.count(">="), ">=0 B" in out) == (1, 1, True)
     assert "still being counted in partitions 1-2" in err
 
 

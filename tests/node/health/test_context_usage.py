@@ -52,6 +52,7 @@ def summed(hosts, node_count=3):
 
 def test_each_way_of_reading_counts_once(keyed):
     client, host = keyed.admin, keyed.host
+    host.state.stream_cache.events_min = 1
     append(keyed, 1, 1000)
 
     for _ in range(3):

@@ -65,6 +65,7 @@ from rewind_cluster.protocol.peer_messages import (
     RaftBatch,
 )
 from rewind_cluster.protocol.ranges import Cut, FindTime, GetMarks
+from rewind_cluster.protocol.usage import GetUsage
 from rewind_cluster.raft.messages import (
     Append,
     AppendReply,
@@ -178,6 +179,7 @@ def client_requests(now_us: int, session: int) -> st.SearchStrategy[Any]:
         messages(Ping),
         messages(GetMap),
         messages(GetStatus),
+        messages(GetUsage),
         messages(FindContext, deadline_us=deadlines),
         messages(CreateContext, deadline_us=deadlines, name=st.sampled_from(["default", "c1", "", "a b"])),
         messages(DeleteContext, deadline_us=deadlines, name=st.sampled_from(["default", "c1"]), number=MOSTLY_SMALL),

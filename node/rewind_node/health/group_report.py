@@ -39,7 +39,8 @@ def measure_group_ages(state: State) -> None:
     """
     led = {replica.partition: replica for replica in _led(state)}
     known = {partition: ages for partition, ages in state.metrics.group_ages.items() if partition in led}
-    by_partition = state.metrics.group_ages = {partition: {} for partition in led if partition not in known} | known
+    new: dict[int, dict[str, int]] = {partition: {} for partition in led if partition not in known}
+    by_partition = state.metrics.group_ages = new | known
     time_us, lookups = state.clocks.agreed_us(state.now_us), 0
 
     def measure(replica: DataPartition) -> None:

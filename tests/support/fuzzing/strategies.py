@@ -32,6 +32,7 @@ from rewind_cluster.protocol.peer_messages import (
     WriteCount,
 )
 from rewind_cluster.protocol.ranges import CutRow
+from rewind_cluster.protocol.usage import ContextUsage
 from rewind_cluster.raft.messages import TIMESTAMP_MAX, ReplicaId
 
 UINT_MAX = (1 << 64) - 1
@@ -189,6 +190,10 @@ FITTING: dict[Any, st.SearchStrategy[Any]] = {  # valid values for each field ty
     list[Any]: st.lists(VALUES, max_size=4),
     list[Any] | None: st.none() | st.lists(VALUES, max_size=4),
     dict[str, Any]: st.dictionaries(st.text(max_size=5), VALUES, max_size=3),
+    dict[int, int]: st.dictionaries(NUMBERS, NUMBERS, max_size=3),
+    ContextUsage: st.builds(
+        ContextUsage, WORDS, NUMBERS, NUMBERS, st.integers(1, 16), *[NUMBERS] * 8, st.dictionaries(WORDS, NUMBERS)
+    ),
     int | None: st.none() | NUMBERS,
     str | None: st.none() | st.text(max_size=20),
     bytes | None: st.none() | st.binary(max_size=20),

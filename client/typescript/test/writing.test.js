@@ -36,6 +36,20 @@ test("each code of the gateway has its class", async () => {
   for (const [name, Kind] of classes) assert.equal(new Kind().code, name);
 });
 
+test("a context's limit is named, is not tried again, and may hold an append only while the call waits", async (t) => {
+  const waits = [];
+  const urls = await serve(t, (request, response) => {
+    waits.push(Number(request.headers.prefer.replace("wait=", "")));
+    problem(response, 503, "Overloaded", { context: "team", limit: "rate" });
+  });
+
+  const appended = connect({ urls, timeout: 60_000 }).append("s", event(), { expected: 0 });
+
+  await assert.rejects(appended, { code: "Overloaded", context: "team", limit: "rate" });
+  assert.equal(waits.length, 1);
+  assert.ok(waits[0] <= 60);
+});
+
 test("an unknown code has the base class", async (t) => {
   const urls = await serve(t, (_, response) => problem(response, 400, "New"));
 

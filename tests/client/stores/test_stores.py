@@ -370,6 +370,17 @@ def test_the_in_flight_limit_counts_bytes_too() -> None:
     assert room.enter(append)
 
 
+def test_a_context_with_a_rate_limit_leaves_half_of_the_in_flight_limit_to_others() -> None:
+    routing = Routing()
+    routing.rate_limited, room = frozenset([1]), InFlightLimit(routing)
+    held, other = ([Append((("s", 0, NO_EVENTS),), 8 << 20, 1, Origin("c", n), 1) for _ in range(6)] for n in (1, 2))
+
+    assert sum(map(room.enter, held)) == 4
+    assert sum(map(room.enter, other)) == 4
+    assert room.release([held[0], *other[:4]])
+    assert sum(map(room.enter, held[4:])) == 1
+
+
 def test_a_forked_child_is_told_to_connect_again(server: Any) -> None:
     with rewind.connect(server.addresses) as store:
         reading, writing = os.pipe()

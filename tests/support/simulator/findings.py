@@ -22,6 +22,9 @@ TERMS_RISE = "terms rise"
 CALL_NEVER_ENDS = "call never ends"
 SURPRISE = "error without a reason"
 SILENCE_UNNOTICED = "silent connection is kept"
+# Of the sizes and limits of contexts.
+WRONG_SIZE = "size of a context differs from the log"
+LIMIT_HIDES_OUTCOME = "limit leaves an outcome unknown"
 # While something is slow.
 READS_STARVE = "reads are not served"
 WORK_AT_SLOW_NODE = "work stays at a slow node"

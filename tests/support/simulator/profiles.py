@@ -21,6 +21,7 @@ from simulator.faults import (
     during_joint_consensus,
     elastic,
     large_appends,
+    limits,
     outages,
     reverted_disks,
     scattered_damage,
@@ -106,7 +107,7 @@ def profile_of(seed: int) -> Profile:
 
 def draw_plan(seed: int) -> Plan:
     """Return a seed's plan."""
-    plan = _draw_kind_of_run(seed)
+    plan = limits.with_limits(_draw_kind_of_run(seed))
     is_large = source(seed, "large appends").random() < large_appends.CHANCE
     return replace(plan, shape=replace(plan.shape, large=is_large))
 

@@ -23,6 +23,7 @@ from simulator.convergence import unsettled
 from simulator.deletions import plans as deletions
 from simulator.faults.elastic import newest_map, settle_down
 from simulator.faults.kinds import heal_all
+from simulator.faults.limits import lift_limits
 from simulator.faults.tolerance import may_lose, partition_of
 from simulator.findings import (
     CALL_NEVER_ENDS,
@@ -41,6 +42,7 @@ from simulator.health import attention, is_ready
 from simulator.host import Host
 from simulator.plan import Plan
 from simulator.reverts import check_rejoining
+from simulator.usage import check_usage
 from simulator.world import World
 
 # The longest timeout, 8 s, three times for an append that is made again twice, and once more to open the contexts.
@@ -96,6 +98,7 @@ class Verdict:
         if not world.run_while(lambda: self._workload.busy, world.now_us + CALLS_END_US):
             left = ", ".join(self._workload.left())
             self._found(CALL_NEVER_ENDS, f"{CALLS_END_US // 1_000_000} s after everything was healed: {left}")
+        lift_limits(world)
         self._see_service()
         if plan.shape.short:
             self._workload.hurry_consumers()  # while the cluster settles, which saves simulated time
@@ -119,6 +122,7 @@ class Verdict:
         for surprise in self._workload.records.surprises:
             self._found(SURPRISE, surprise)
         self._see_compactions()
+        self.findings += check_usage(world, self._workload.records)
         if self._world.gone_checker.problem:
             self._found(NOT_GONE, self._world.gone_checker.problem)
 

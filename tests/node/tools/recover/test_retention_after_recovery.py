@@ -1,10 +1,10 @@
-"""Retention policies in a cluster that was recovered or restored."""
+"""Retention policies and limits in a cluster that was recovered or restored."""
 
 import pytest
 from msgspec.structs import replace
 
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_cluster.control_records import Retention
+from rewind_cluster.control_records import ContextLimits, Retention
 from rewind_cluster.entry import Entry
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.ranges import FindTime
@@ -53,6 +53,18 @@ def test_a_restore_keeps_retention_unless_one_seed_ends_it(site, no_retention):
     restore(site, no_retention=no_retention)
 
     assert policies_over_time(site) == {NO_LIMITS if no_retention else POLICY}
+
+
+def test_limits_survive_a_recovery_and_a_restore(site):
+    set_policy(site.cluster, limits := ContextLimits("default", 1, 5000))
+    site.stop()
+
+    site.recover(verify=True)
+    site.cluster.start()
+    site.old_id = site.hosts[0].state.cluster_id
+    restore(site, no_retention=True)
+
+    site.cluster.until(lambda: all(host.state.map.limited_contexts == {1: limits} for host in site.hosts))
 
 
 def test_a_recovery_ends_retention_also_for_a_later_restore_and_it_can_be_set_again(site):

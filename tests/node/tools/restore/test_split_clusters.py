@@ -11,6 +11,7 @@ from simulator.run import python_readers
 
 from rewind.core.base.rows import Filter
 from rewind_cluster import feature_levels
+from rewind_cluster.control_records import ContextLimits
 from rewind_cluster.deletion.erasure import ERASED_REASON
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.group_records import unpack_operation
@@ -91,6 +92,17 @@ def test_a_cluster_that_works_and_is_split_twice_keeps_all_it_has(make_cluster, 
         before = site.contents(exact=True)
         assert before == expected
         assert all(vars(before).values())
+
+
+def test_a_full_context_is_still_full_after_a_split(site):
+    state = site.cluster.await_leader(0).state
+    state.control.change(lambda: [ContextLimits("default", 100)], lambda *_: None)
+    site.cluster.until(lambda: state.map.limits)
+    site.back_up(site.chain)
+
+    cluster = site.restored(2).cluster
+
+    cluster.until(lambda: all(host.state.limiter.is_full(DEFAULT) for host in cluster.hosts))
 
 
 def logged_reasons(site, split):

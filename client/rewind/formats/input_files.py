@@ -44,9 +44,18 @@ async def read_text(descriptor: int) -> AsyncIterator[bytes]:
     """Yield the text of a file or pipe as it arrives. Raises `BadLineError` if it cannot be decoded."""
     # The descriptor is duplicated, because the reader closes its file, and the caller still owns the original.
     pieces = read_pieces(_BlockingFile(os.dup(descriptor)))
-    # Event loops cannot watch a pipe or terminal on Windows, and not always on macOS.
-    while (piece := await in_daemon_thread(lambda: next(pieces, None))) is not None:
-        yield piece
+    lock = threading.Lock()  # If the caller gives up, a read may still be in progress.
+
+    def in_turn(step: Callable[[], T]) -> T:
+        with lock:
+            return step()
+
+    try:
+        # Event loops cannot watch a pipe or terminal on Windows, and not always on macOS.
+        while (piece := await in_daemon_thread(lambda: in_turn(lambda: next(pieces, None)))) is not None:
+            yield piece
+    finally:
+        threading.Thread(target=in_turn, args=[pieces.close], daemon=True).start()
 
 
 def in_daemon_thread(work: Callable[[], T]) -> asyncio.Future[T]:

@@ -83,6 +83,7 @@ nav:
       - operate/sizing.md
       - operate/load-testing.md
       - operate/security.md
+      - operate/sharing.md
       - operate/key-rotation.md
       - operate/gateway.md
       - operate/health.md
@@ -130,6 +131,7 @@ nav:
       - internals/storage.md
       - internals/supervision.md
       - internals/tags.md
+      - internals/limits.md
       - internals/timestamps.md
       - internals/cluster.md
       - internals/backup-format.md

@@ -43,7 +43,7 @@ test("a context's limit is named, is not tried again, and may hold an append onl
     problem(response, 503, "Overloaded", { context: "team", limit: "rate" });
   });
 
-  const appended = connect({ urls, timeout: 60_000 }).append("s", event(), { expected: 0 });
+  const appended = connect({ urls, timeout: 60_000 }).append("s", [event()], { expected: 0 });
 
   await assert.rejects(appended, { code: "Overloaded", context: "team", limit: "rate" });
   assert.equal(waits.length, 1);

@@ -59,7 +59,7 @@ def changed_limits(cluster_map: ClusterMap, arguments: Mapping[str, Any]) -> Con
         if name not in cluster_map.context_numbers:
             raise InvalidArgumentError(f"there is no context {shown(name)}: create it, or see rewind context list")
         if len(cluster_map.limits) >= LIMITED_CONTEXTS_MAX and any(sizes.values()):
-            raise InvalidArgumentError(
-                f"{LIMITED_CONTEXTS_MAX} contexts have limits, deleted ones included: lift those of one first"
-            )
+            deleted = min(cluster_map.limits.keys() - cluster_map.context_numbers.keys(), default="")
+            which = f"the deleted context {deleted}" if deleted else "another"
+            raise InvalidArgumentError(f"only {LIMITED_CONTEXTS_MAX} contexts can have limits: lift those of {which}")
     return cluster_map.limits.get(name, ContextLimits(name))._replace(**sizes)

@@ -73,7 +73,7 @@ def test_only_so_many_names_have_limits_and_those_of_a_deleted_context_can_be_li
     for words in "create team", "limit team --rate 1MB", "delete team --yes":
         assert run(f"context {words}")[0] == 0
 
-    assert "deleted ones included" in run("context limit default --rate 1MB")[2]
+    assert "the deleted context team" in run("context limit default --rate 1MB")[2]
     assert run("context limit team --rate none")[0] == run("context limit default --rate 1MB")[0] == 0
 
 

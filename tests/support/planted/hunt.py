@@ -39,7 +39,7 @@ from simulator.plan import Plan
 from simulator.profiles import draw_plan, profile_of
 from simulator.run import run
 
-from planted import connections, consensus, reverts, short_forms
+from planted import connections, consensus, limits, reverts, short_forms
 from planted.plans import disaster_plans, group_plans
 from planted.plans.focused_plans import FAMILIES, FAMILY_OF
 from planted.plans.made_plans import PLANS, SHOWN_BY
@@ -70,6 +70,7 @@ SHOWN_BY_TEST = (
     | connections.SHOWN_BY_TEST
     | consensus.SHOWN_BY_TEST
     | short_forms.SHOWN_BY_TEST
+    | limits.SHOWN_BY_TEST
     | reverts.SHOWN_BY_TEST
 )
 VARIANTS = 30  # of a made plan, with other random choices: which of them shows a bug changes with the product

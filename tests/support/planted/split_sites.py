@@ -90,9 +90,9 @@ class Site:
         self.greet()
 
     @classmethod
-    def create(cls, cluster_type: Any, seed: int, partitions: int = 2) -> "Site":
+    def create(cls, cluster_type: Any, seed: int, partitions: int = 2, level: int = feature_levels.V0_3) -> "Site":
         """Return a new cluster of one node that has all contexts."""
-        site = cls(cluster_type(1, partitions, seed=seed, level=feature_levels.V0_3), seed)
+        site = cls(cluster_type(1, partitions, seed=seed, level=level), seed)
         for name in ("ordered", "expiring", "doomed"):
             site.ask(CONTROL, CreateContext, name, name == "ordered")
         site.append(DOOMED)
@@ -252,7 +252,7 @@ class Site:
     def successor(self, split: int, hosts: int = 1) -> Any:
         """Return a cluster of empty hosts for a restore."""
         seed = self.random.getrandbits(32)
-        cluster = type(self.cluster)(hosts, self.cluster.partitions * split, seed=seed, level=feature_levels.V0_3)
+        cluster = type(self.cluster)(hosts, self.cluster.partitions * split, seed=seed, level=self.cluster.level)
         cluster.now_us = self.cluster.now_us
         return cluster
 

@@ -9,7 +9,7 @@ from typing import Any
 from uuid import UUID
 
 from rewind.advice import Advice, advised
-from rewind.core.appends.append import Append
+from rewind.core.appends.append import ANSWER_US, Append
 from rewind.errors import (
     AccessDenied,
     Closed,
@@ -44,6 +44,8 @@ CONFLICTS = (Code.WRONG_VERSION, Code.STALE_MARK, Code.EVENTS_DELETED, Code.COND
 SESSION_LOST = (Code.SESSION_UNKNOWN, Code.SETTLED)
 # These may be caused by a limit of the context, which the answer then names.
 LIMITED = (Code.STORAGE_FULL, Code.OVERLOADED)
+# After a refusal by a limit a writer pauses this long. It does not back off further, which would delay its deletions.
+LIMIT_PAUSE_US = 50_000
 KNOWN_CODES = frozenset(map(int, Code))
 
 _SENT_BY_LEADERS = frozenset(
@@ -80,7 +82,8 @@ class LimitRefusal:
         """
         if append.is_exempt_from_limits:
             return False
-        return self.limit != Limit.RATE or 2 * (append.deadline_us - now_us) <= append.timeout_us
+        left_us = append.deadline_us - now_us
+        return self.limit != Limit.RATE or left_us <= max(append.timeout_us // 2, LIMIT_PAUSE_US + ANSWER_US)
 
     def error(self, subject: str) -> RewindError:
         """Return the error of a call."""

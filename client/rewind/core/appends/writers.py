@@ -16,7 +16,7 @@ from itertools import count
 from operator import attrgetter
 
 from rewind.core.appends.append import Append
-from rewind.core.appends.refusals import Rejection
+from rewind.core.appends.refusals import LIMIT_PAUSE_US, Rejection
 from rewind.core.appends.writer import BEHIND_US, LINGER_US, Writer
 from rewind.core.base.connection import LEVEL_RECHECK_US, Connection
 from rewind.core.base.request_types import open_session
@@ -29,9 +29,7 @@ from rewind_cluster.clock import HybridClock
 from rewind_cluster.protocol.client_messages import AppendsDone
 
 SESSION_TIMEOUT_US = 10_000_000  # this limits the request; the appends that wait for it have their own deadlines
-# After a refusal by a limit a writer pauses this long. It does not back off further, which would delay its deletions.
-LIMIT_PAUSE_US = 50_000
-LIMIT_ANSWERS_US = 5_000_000  # It waits at most this long for the other answers of that epoch.
+LIMIT_ANSWERS_US = 5_000_000  # After a refusal by a limit, a writer waits so long at most for its other answers.
 
 APPENDS_MIN = 64  # with fewer appends in flight there is little to coalesce, and every delay is noticeable
 WRITERS_MIN = 3  # with fewer writers, batches stay large without coalescing

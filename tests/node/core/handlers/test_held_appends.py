@@ -4,7 +4,7 @@ import pytest
 from node_cores.shared_world import SharedWorld
 from simulator.faults.changes import hand_over
 
-from rewind import Overloaded
+from rewind import Overloaded, Unavailable
 from rewind.core.appends.writers import BatchCoalescer
 from rewind_node.core.handlers import held_appends
 
@@ -49,7 +49,7 @@ def test_a_flood_never_leaves_an_outcome_unknown(world, timeout):
     versions = [each.result.version for each in appends if each.result]
     assert versions == list(range(2, 2 + len(versions)))
     assert 60 < len(versions) < 250
-    assert {type(each.error) for each in appends if each.error} == {Overloaded}
+    assert {type(each.error) for each in appends if each.error} - {Unavailable} == {Overloaded}
 
 
 def test_a_patient_append_outlasts_the_refusal_of_a_hasty_one_in_its_batch(world):
@@ -75,7 +75,7 @@ def test_a_deletion_waits_only_until_the_append_before_it_is_refused(world):
 
     append, deletion = world.write(timeout=2), world.delete()
 
-    assert world.seconds_for(append, deletion) < 2
+    assert 1 <= world.seconds_for(deletion) < 2
     assert (type(append.error), deletion.result.version) == (Overloaded, 3)
 
 

@@ -94,11 +94,13 @@ def test_a_cluster_that_works_and_is_split_twice_keeps_all_it_has(make_cluster, 
         assert all(vars(before).values())
 
 
-def test_a_full_context_is_still_full_after_a_split(site):
+def test_a_full_context_is_still_full_after_a_split(make_cluster):
+    site = Site.create(make_cluster, seed=7, level=feature_levels.PROGRAM)
+    site.append(DEFAULT)
     state = site.cluster.await_leader(0).state
     state.control.change(lambda: [ContextLimits("default", 100)], lambda *_: None)
     site.cluster.until(lambda: state.map.limits)
-    site.back_up(site.chain)
+    site.back_up(site.new_chain())
 
     cluster = site.restored(2).cluster
 

@@ -31,6 +31,7 @@ import click
 import psutil
 from own_cluster import MEGABYTE, NODES, check_disk_space, running
 from programs import exit_on_error, say
+from tables import conditions
 
 import rewind
 from rewind import NewEvent
@@ -235,6 +236,7 @@ def main(megabytes: int, seconds: float, split: int, as_json: bool) -> None:
             report("switch to standbys", switch(cluster, seconds, split))
     if as_json:
         click.echo(json.dumps(results))
+    click.echo(conditions(), err=as_json)
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ from stores.redis_servers import RedisServers
 from stores.rewind_servers import BaselineServers, RewindServers, ThreePartitionServers
 from stores.system import Servers
 from stores.umadb_servers import UmadbServers
-from tables import OUTPUT, conditions, publish
+from tables import OUTPUT, conditions, markdown, publish
 from workloads import READ_BATCHED, WORKLOADS, Figures, Sizes, measure
 
 from rewind.bench.fleet import BenchError
@@ -89,10 +89,13 @@ def main(
         say(f"machine: {load}")
         results = compare(Sizes(seconds, warm_up, events, event_bytes), rounds, makers, workloads)
         sizes = f"{rounds} rounds, {seconds:g} s a workload, events of {event_bytes} bytes, {events:,} of them read"
-        measured = conditions(sizes, f"Before the run: {load.summary}")
-        publish("compare", {"conditions": measured, **tables_of(results)}, results.rounds, output)
+        measured = conditions(sizes, load=load)
+        shown = results if output is None else results.without(BaselineServers.name)  # A page shows one version.
+        publish("compare", {**tables_of(shown), "conditions": measured}, results.rounds, output)
         if output is not None:
-            draw(results, output.with_suffix(".svg"))
+            draw(shown, output.with_suffix(".svg"))
+            if baseline is not None:
+                click.echo(f"\n{markdown(tables_of(results)['ratios'])}")
         if failed := [name for name in results.versions if name in results.left_out]:
             raise BenchError(f"the results lack {', '.join(failed)}; the last table says what failed")
 

@@ -17,6 +17,7 @@ import click
 from growth import append_all, serving, wait_until
 from own_cluster import cpu_s_of
 from programs import exit_on_error, say
+from tables import conditions
 
 import rewind
 from rewind.app import Codec, Commands
@@ -118,6 +119,7 @@ def main(events: int, rounds: int, pipelined: bool) -> None:
         report("rate of replay right after forget", *replays(node, stores[::-1], 1)[::-1])
         wait_until(lambda: all(each.stage == "defrag" for each in admin.deletions().waiting), "the logs are compacted")
         report("rate of replay after the compaction", *replays(node, stores, rounds))
+    click.echo(conditions())
 
 
 if __name__ == "__main__":

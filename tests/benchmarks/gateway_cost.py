@@ -28,6 +28,7 @@ import click
 import psutil
 from own_cluster import running
 from programs import exit_on_error
+from tables import conditions, rounded
 
 import rewind
 from rewind import AsyncStore, NewEvent
@@ -250,11 +251,13 @@ async def measure(servers: str, url: str, gateway: psutil.Process, events: int, 
     lines = ["| µs of CPU time for | client | gateway | ratio | a second |", "|---|--:|--:|--:|--:|"]
     for name, pairs in samples.items():
         client_us, gateway_us = (statistics.median(column) for column in zip(*pairs, strict=True))
-        rate = f"{1e6 / gateway_us:,.0f}" if gateway_us else "too short to measure"
-        lines.append(f"| {name} | {client_us:.1f} | {gateway_us:.1f} | {gateway_us / client_us:.1f} | {rate} |")
+        rate = rounded(1e6 / gateway_us) if gateway_us else "too short to measure"
+        costs = " | ".join(map(rounded, (client_us, gateway_us, gateway_us / client_us)))
+        lines.append(f"| {name} | {costs} | {rate} |")
     lines += ["", "| ms from an append to | median | 99th percentile |", "|---|--:|--:|"]
     for name, values in delays.items():
-        lines.append(f"| {name} | {statistics.median(values):.1f} | {statistics.quantiles(values, n=100)[-1]:.1f} |")
+        median, tail = statistics.median(values), statistics.quantiles(values, n=100)[-1]
+        lines.append(f"| {name} | {rounded(median)} | {rounded(tail)} |")
     return lines
 
 
@@ -265,6 +268,7 @@ def main(events: int, rounds: int) -> None:
     """Measure what the HTTP gateway costs."""
     with exit_on_error("gateway_cost"), running("gateway_cost", 4) as cluster, gateway_of(cluster.servers) as gateway:
         click.echo("\n".join(asyncio.run(measure(cluster.servers, *gateway, events // BATCH * BATCH, rounds))))
+    click.echo(conditions())
 
 
 if __name__ == "__main__":

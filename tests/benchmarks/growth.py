@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 import click
 from own_cluster import MEGABYTE, check_disk_space, cpu_s_of, running, status_of
 from programs import exit_on_error, say
-from tables import OUTPUT, conditions, publish
+from tables import OUTPUT, conditions, publish, rounded
 
 import rewind
 from rewind import Match, NewEvent
@@ -36,7 +36,6 @@ from rewind.app import Codec, Commands
 from rewind.app.commands.command_ids import event_ids, key_of
 from rewind.bench.fleet import BenchError
 from rewind.bench.machine import anonymous_bytes, sample_machine_load
-from rewind.bench.report import format_figure
 from rewind_node.tools.local.local_cluster import LocalCluster, LocalNode, fetch
 
 TIMEOUT_S = 600
@@ -120,7 +119,7 @@ def restart(cluster: LocalCluster) -> Figures:
     node.stop()
     cluster.start_node(node)
     cluster.wait_ready(TIMEOUT_S)
-    return {"a start, CPU s": cpu_s_of(node), "memory after it, MB": anonymous_bytes(node.pid) / MEGABYTE}
+    return {"a start, CPU s": cpu_s_of(node), "memory after a start, MB": anonymous_bytes(node.pid) / MEGABYTE}
 
 
 def metric(node: LocalNode, pattern: str) -> dict[str, float]:
@@ -155,7 +154,7 @@ def events(size: int) -> Figures:
         settle(node)
         figures = {
             "a pipelined append, CPU µs": 1e6 * fill_s / size,
-            "memory after them, MB": anonymous_bytes(node.pid) / MEGABYTE,
+            "memory after the appends, MB": anonymous_bytes(node.pid) / MEGABYTE,
             "disk for an event, bytes": sum(each.stat().st_size for each in node.directory.rglob("*.mdb")) / size,
         } | restart(cluster)
         return figures | {
@@ -221,7 +220,10 @@ def contexts(size: int) -> Figures:
         before, laps = entries(), max(1, 5 * SAMPLES // size)
         cpu_s = sum(cpu_s_for(cluster.nodes[0], lap) for _ in range(laps))
         time.sleep(2)
-        return {"an append, CPU ms": 1000 * cpu_s / laps / size, "its log entries": (entries() - before) / laps / size}
+        return {
+            "an append, CPU ms": 1000 * cpu_s / laps / size,
+            "log entries for an append": (entries() - before) / laps / size,
+        }
 
 
 def policies(size: int) -> Figures:
@@ -377,11 +379,9 @@ def main(axes: list[Axis], scale: float, output: Path | None) -> None:
             small, large = found[what] = measure(size), measure(10 * size)
             for number, (name, value) in enumerate(small.items()):
                 say(f"  {name}: {value:.3g} and {large[name]:.3g}")
-                ratio = f"{large[name] / value:.1f}" if value else "-"
-                table.append(
-                    [f"{size:,} {what}" * (not number), name, *map(format_figure, (value, large[name])), ratio]
-                )
-        publish("growth", {"conditions": conditions(f"Before the run: {load.summary}"), "ratios": table}, found, output)
+                ratio = rounded(large[name] / value) if value else "-"
+                table.append([f"{size:,} {what}" * (not number), name, *map(rounded, (value, large[name])), ratio])
+        publish("growth", {"ratios": table, "conditions": conditions(load=load)}, found, output)
 
 
 if __name__ == "__main__":

@@ -9,13 +9,11 @@ import mmap
 import os
 import subprocess
 import time
-from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from itertools import product
 from pathlib import Path
-from statistics import median
 from tempfile import TemporaryDirectory
 
 import click
@@ -23,17 +21,18 @@ from own_cluster import MEGABYTE, NODES, check_disk_space
 from programs import exit_on_error, numbers, say
 from stores.cgroups import MemoryLimits
 from stores.large.disks import create_image, mounted
-from stores.large.events import KINDS
+from stores.large.events import HISTORY, KINDS, events_file
 from stores.large.loads import Figures
-from stores.large.subjects import HISTORY, Baseline, Limit, Postgresql, Rewind, Running
+from stores.large.results import blocks_of, ratios
+from stores.large.subjects import Baseline, Compressed, Limit, Postgresql, Rewind, Running
 from stores.postgresql_servers import PostgresqlServers
-from tables import OUTPUT, conditions, publish
+from tables import OUTPUT, conditions, markdown, publish
 
 from rewind.bench.fleet import BenchError
 from rewind.bench.machine import sample_machine_load
 from rewind.bench.report import format_figure
 
-SUBJECTS: dict[str, type[Rewind | Postgresql]] = {"rewind": Rewind, "postgresql": Postgresql}
+SUBJECTS: dict[str, type[Rewind | Postgresql]] = {"rewind": Rewind, "rewind-zstd": Compressed, "postgresql": Postgresql}
 IMAGE_SPARE_BYTES = 16 << 30  # for PostgreSQL's WAL and a node's disk reserve; unused space takes no room
 MAP_LOCKED = 0x2000  # Linux's flag, which the module lacks
 REPLAYED_SHARE = 8  # A replay reads an eighth of the store, which is more than fits into memory.
@@ -62,6 +61,7 @@ REPLAYED_SHARE = 8  # A replay reads an eighth of the store, which is more than 
     type=click.Path(file_okay=False, path_type=Path),
     help="A directory that keeps the filled stores for later runs.  [default: a temporary one]",
 )
+@click.option("--copy-once", is_flag=True, help="Save time: the rounds share one copy of each store, which so ages.")
 @click.option("--fill-only", is_flag=True, help="Fill the stores in --data, and measure nothing.")
 @click.option("--port-base", type=click.IntRange(1024, 65000), default=18700, help="The first of 203 ports.")
 @click.option(
@@ -81,6 +81,7 @@ def main(
     baseline: str | None,
     stores: tuple[str, ...],
     data: Path | None,
+    copy_once: bool,
     fill_only: bool,
     port_base: int,
     cgroup: Path | None,
@@ -107,16 +108,32 @@ def main(
         load, limit = sample_machine_load([]), partial(limits.limiting, memory_bytes)
         places: dict[str, tuple[int, Limit | None]] = {"in memory": (0, None)} if in_memory else {}
         places |= {f"disk of {each} ms" if each else "this machine's disk": (each, limit) for each in delays_ms}
-        found: dict[str, defaultdict[str, list[Figures]]] = {kind: defaultdict(list) for kind in kinds}
-        for kind, place, number in product(kinds, places, range(rounds)):
-            for subject in subjects[:: -1 if number % 2 else 1]:
-                say(f"{kind}: {subject.title}, {place}")
-                with _fresh_copy(images[subject, kind]) as image:
-                    figures = _run(subject, image, *places[place], (seconds, streams[kind], kind))
-                found[kind][f"{subject.title}, {place}"].append(figures)
-        sizes = ", ".join(f"{count:,} streams of {kind}" for kind, count in streams.items())
-        measured = conditions(f"{sizes}, {memory_mb} MB of memory for each server", f"Before the run: {load.summary}")
-        publish("large_store", {"conditions": measured, **{kind: _table(found[kind]) for kind in kinds}}, found, output)
+        for kind in kinds:
+            found, of_kind = {}, {each: images[each, kind] for each in subjects}
+            for place, (delay_ms, own_limit) in places.items():
+                say(f"{kind}, {place}")
+                run = partial(_run, delay_ms=delay_ms, limit=own_limit, commands=(seconds, streams[kind], kind))
+                found[place] = _take_turns(of_kind, run, rounds, copy_once=copy_once)
+            measured = conditions(f"{streams[kind]:,} streams of {kind}, {memory_mb} MB for each server", load=load)
+            publish(f"large_store/{kind}", {**blocks_of(found), "conditions": measured}, found, output)
+            if baseline:
+                click.echo(f"\n{markdown(ratios(found, Baseline.title, format_figure))}")
+
+
+def _take_turns(
+    images: Mapping[Rewind | Postgresql, Path], run: Callable[..., Figures], rounds: int, *, copy_once: bool
+) -> dict[str, list[Figures]]:
+    """Return each store's figures of all rounds. Every second round has the reverse order."""
+    found: dict[str, list[Figures]] = {subject.title: [] for subject in images}
+    with ExitStack() as stack:
+        if copy_once:
+            images = {subject: stack.enter_context(_fresh_copy(image)) for subject, image in images.items()}
+        for number in range(rounds):
+            for subject in list(images)[:: -1 if number % 2 else 1]:
+                say(f"round {number + 1} of {rounds}: {subject.title}")
+                with nullcontext(images[subject]) if copy_once else _fresh_copy(images[subject]) as image:
+                    found[subject.title].append(run(subject, image))
+    return found
 
 
 def _filled_image(subject: Rewind | Postgresql, data: Path, streams: int, kind: str, port_base: int) -> Path:
@@ -131,7 +148,7 @@ def _filled_image(subject: Rewind | Postgresql, data: Path, streams: int, kind: 
         try:
             create_image(unfinished, NODES * server_bytes + IMAGE_SPARE_BYTES)
             with mounted(unfinished) as disk:
-                subject.fill(disk, streams, kind)
+                subject.fill(disk, events_file(data, streams, kind))
             unfinished.rename(image)
         finally:
             unfinished.unlink(missing_ok=True)
@@ -198,16 +215,6 @@ def _measure(subject: Rewind | Postgresql, running: Running, load: str, *argumen
     if running.elections:
         figures["elections"] = running.elections() - elections
     return {f"{load}: {name}": value for name, value in figures.items()}
-
-
-def _table(found: Mapping[str, list[Figures]]) -> list[list[str]]:
-    """Return the medians of the rounds. Elections are summed, because a median would hide one."""
-    rows: defaultdict[str, dict[str, str]] = defaultdict(dict)
-    for column, rounds in found.items():
-        for name in rounds[0]:
-            values = [each[name] for each in rounds]
-            rows[name][column] = str(sum(values)) if name.endswith("elections") else format_figure(median(values))
-    return [["", *found], *([name, *(cells.get(column, "-") for column in found)] for name, cells in rows.items())]
 
 
 if __name__ == "__main__":

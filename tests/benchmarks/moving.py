@@ -21,6 +21,7 @@ import psutil
 from own_cluster import MEGABYTE, running
 from programs import exit_on_error
 from stores.postgresql_servers import PostgresqlServers
+from tables import conditions
 
 from rewind.bench.fleet import BenchError
 from rewind_node.tools.local.local_cluster import LocalCluster
@@ -106,6 +107,7 @@ def main(rows: int) -> None:
             click.echo(f"JSON lines: {time.monotonic() - began_s:.1f} s, {_describe(usage)}")
         with running("moving", PARTITIONS) as cluster:
             follow(cluster, url)
+    click.echo(conditions())
 
 
 if __name__ == "__main__":

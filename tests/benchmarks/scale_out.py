@@ -22,7 +22,7 @@ from own_cluster import NODES, cpu_s_of, running, status_of
 from programs import exit_on_error, numbers, say
 from stores.cgroups import PERIOD_US, QUOTA_US_MIN, CpuQuotas, hierarchy, set_quota
 from stores.rewind_servers import PARTITIONS
-from tables import OUTPUT, Table, cell, conditions, publish
+from tables import OUTPUT, Table, cell, conditions, publish, rounded
 from workloads import Workload, clients_of, tasks_of
 
 from rewind.bench.figures import MeasuredRun
@@ -160,7 +160,7 @@ def row_of(nodes: int, layout: Sequence[str], rounds: Sequence[Mapping[int, Roun
         cell(each[nodes][RATE] for each in rounds),
         cell(each[NODES][RATE] for each in rounds),
         cell(each[nodes][RATE] / each[NODES][RATE] for each in rounds),
-        *(f"{median(each[nodes][name] for each in rounds):.0f}" for name in (COST, BUSY)),
+        *(rounded(median(each[nodes][name] for each in rounds)) for name in (COST, BUSY)),
     ]
 
 
@@ -238,8 +238,8 @@ def main(
             say("warning: the quotas leave no CPU for the clients, so the machine limits the result; lower --quota")
         found = {name: measure(name, nodes, rounds, seconds, quotas, quota) for name in series}
         sizes = f"{rounds} rounds of {seconds:g} s, {quota:g} cores a node"
-        blocks: dict[str, Table | str] = {"conditions": conditions(sizes, f"Before the run: {load.summary}")}
-        blocks |= {name: table for name, (table, _) in found.items()}
+        blocks: dict[str, Table | str] = {name: table for name, (table, _) in found.items()}
+        blocks["conditions"] = conditions(sizes, load=load)
         publish("scale_out", blocks, {name: figures for name, (_, figures) in found.items()}, output)
 
 

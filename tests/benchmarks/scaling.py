@@ -62,8 +62,8 @@ def main(
                 with running("scaling", count) as cluster:
                     idle = {IDLE: _idle_percent(cluster, idle_seconds)}
                     found[count].append(_under_load(cluster, seconds, rate, under_way) | idle)
-        measured = conditions(f"{rounds} rounds of {seconds:g} s", f"Before the run: {load.summary}")
-        publish("scaling", {"conditions": measured, "partitions": table_of(found)}, found, output)
+        measured = conditions(f"{rounds} rounds of {seconds:g} s", load=load)
+        publish("scaling", {"partitions": table_of(found), "conditions": measured}, found, output)
 
 
 def table_of(found: dict[int, list[dict[str, float]]]) -> Table:

@@ -11,16 +11,21 @@ import statistics
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
+from decimal import Decimal
 from importlib.metadata import version
+from itertools import pairwise
 from pathlib import Path
 
 import click
 import psutil
 
-from rewind.bench.report import format_figure
+from rewind.bench.machine import MachineLoad
 from rewind_cluster import fast
 
 Table = Sequence[Sequence[str]]  # the head, then the rows
+
+BUSY_PERCENT = 10  # The conditions mention other work from this share of a core on.
+UNSHOWN_OPTIONS = ("--output", "--data", "--port-base", "--cgroup", "--baseline")  # These do not change a result.
 
 
 def _check_folder(_context: click.Context, _parameter: click.Parameter, page: Path | None) -> Path | None:
@@ -43,26 +48,46 @@ def markdown(table: Table) -> str:
     return "\n".join([lines[0], "|" + "---|" * len(table[0]), *lines[1:]])
 
 
+def rounded(value: float) -> str:
+    """Return a figure with two significant digits, because a machine's speed drifts by more than further ones show."""
+    return f"{Decimal(f'{value:.1e}'):,f}" if value else "0"
+
+
 def cell(values: Iterable[float]) -> str:
     """Return the median of some rounds, with the lowest and the highest; a dash if there are none."""
     rounds = sorted(values)
     if not rounds:
         return "-"
-    return f"**{format_figure(statistics.median(rounds))}** ({format_figure(rounds[0])} to {format_figure(rounds[-1])})"
+    return f"**{rounded(statistics.median(rounds))}** ({rounded(rounds[0])} to {rounded(rounds[-1])})"
 
 
 def this_machine() -> str:
-    """Return the hardware, system and interpreter."""
+    """Return the processor, the memory and the interpreter."""
+    file = Path("/proc/cpuinfo")
+    models = re.findall(r"model name\s*: (.+)", file.read_text()) if file.exists() else []
+    processor = re.sub(r"\((R|TM)\)", "", models[0]) if models else platform.machine()
     memory_gib = round(psutil.virtual_memory().total / (1 << 30))
-    python = f"Python {platform.python_version()}; Rewind: {fast.IN_USE}"
-    return f"{psutil.cpu_count()} cores, {memory_gib} GiB, {platform.platform()}, {python}"
+    return (
+        f"{psutil.cpu_count()} cores ({processor}), {memory_gib} GiB, Python {platform.python_version()}, {fast.IN_USE}"
+    )
 
 
-def conditions(*more: str) -> str:
-    """Return a line with the date, the command and the machine. Paths in the command are cut to their last part."""
-    command = shlex.join(Path(word).name if "/" in word else word for word in sys.argv)
-    measured = f"Rewind {version('rewind-eventstore')} on {datetime.now(UTC):%Y-%m-%d}: `{command}`"
-    return ". ".join([measured, this_machine(), *more]) + "."
+def conditions(*more: str, load: MachineLoad | None = None) -> str:
+    """Return a line with the version, the date, the options that change the result, and the machine."""
+    words = [
+        word
+        for before, word in pairwise(sys.argv)
+        if before not in UNSHOWN_OPTIONS and word.partition("=")[0] not in UNSHOWN_OPTIONS
+    ]
+    command = shlex.join([Path(sys.argv[0]).name, *words])
+    parts = [
+        f"Rewind {version('rewind-eventstore')} on {datetime.now(UTC):%Y-%m-%d}: `{command}`",
+        *more,
+        this_machine(),
+    ]
+    if load is not None and load.busy_percent >= BUSY_PERCENT:
+        parts.append(f"Other work used {load.busy_percent:.0f} % of a core before the run")
+    return ". ".join(parts) + "."
 
 
 def publish(program: str, blocks: Mapping[str, Table | str], figures: object, page: Path | None) -> None:

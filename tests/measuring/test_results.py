@@ -12,8 +12,9 @@ from click.testing import CliRunner
 from compare import STORES
 from programs import rotated
 from stores.comparison_tables import Results, tables_of
+from stores.large.results import MAIN_FIGURES, blocks_of
 from stores.system import Facts, Servers
-from tables import publish
+from tables import conditions, publish, rounded
 from workloads import FALLS_BEHIND, Figures, Sizes
 
 from rewind.bench.fleet import BenchError
@@ -45,8 +46,8 @@ def test_ratios_are_of_figures_of_the_same_round() -> None:
         ["received by two of three servers", "1,000"],
     ]
     assert tables["throughput"][1:] == [], "a figure of the summary stands nowhere else"
-    assert tables["latency"][1][1:] == ["**0.333** (0.250 to 0.500)", "**1** (0.333 to 1)"]
-    assert tables["ratios"][1] == ["commands a second, 32 connections", "**2** (1 to 4)"]
+    assert tables["latency"][1][1:] == ["**0.33** (0.25 to 0.50)", "**1.0** (0.33 to 1.0)"]
+    assert tables["ratios"][1] == ["commands a second, 32 connections", "**2.0** (1.0 to 4.0)"]
     assert [row[1] for row in tables["stores"][1:]] == ["1.2.3", "1.2.3", "not installed; pip install it"]
 
 
@@ -56,9 +57,38 @@ def test_a_store_that_does_not_keep_a_rate_has_no_latency_there_or_above() -> No
 
     tables = tables_of(results(rewind=[ours], nats=[theirs]))
 
-    assert [row[2] for row in tables["latency"][1:]] == ["**1** (1 to 1)", FALLS_BEHIND]
-    assert [row[-1] for row in tables["summary"][1:]] == ["2", FALLS_BEHIND]
-    assert [row[1] for row in tables["ratios"][1:]] == ["**2** (2 to 2)"]
+    assert [row[2] for row in tables["latency"][1:]] == ["**1.0** (1.0 to 1.0)", FALLS_BEHIND]
+    assert [row[-1] for row in tables["summary"][1:]] == ["2.0", FALLS_BEHIND]
+    assert [row[1] for row in tables["ratios"][1:]] == ["**2.0** (2.0 to 2.0)"]
+
+
+def test_figures_have_two_digits() -> None:
+    assert [*map(rounded, (470_757, 99.6, 9.96, 2, 0.04567, 0))] == ["470,000", "100", "10", "2.0", "0.046", "0"]
+
+
+def test_the_conditions_have_only_the_options_that_change_a_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.argv", ["a/b.py", "--output", "c.md", "--rounds", "7", "--port-base=2000", "--copy-once"])
+
+    assert "`b.py --rounds 7 --copy-once`" in conditions()
+
+
+def test_workloads_that_only_rewind_runs_have_a_table_of_their_own() -> None:
+    tables = tables_of(results(rewind=[{"failover": {"append max, ms": 143.0}}], nats=[figures(1.0)]))
+
+    assert [row[1:] for row in tables["own"]] == [["Rewind"], ["**140** (140 to 140)"]]
+    assert tables["latency"][1:] == []
+
+
+def test_the_page_of_a_large_store_has_ratios_of_rounds_every_election_and_no_baseline() -> None:
+    values = {"Rewind": (4, 2, 3), "PostgreSQL": (1, 1, 3), "Rewind, baseline": (9, 9, 9)}
+    stores = {title: [dict.fromkeys(MAIN_FIGURES, each) for each in rounds] for title, rounds in values.items()}
+    stores["Rewind"][1]["replay: elections"] = 1
+
+    blocks = blocks_of({"disk": stores})
+
+    assert blocks["ratios"][1] == ["commands a second", "2.0"]
+    assert blocks["figures"][0] == ["", "Rewind, disk", "PostgreSQL, disk"]
+    assert blocks["elections"] == "Elections under load: 1."
 
 
 def test_only_the_marked_tables_of_a_page_are_replaced(tmp_path: Path) -> None:
@@ -96,8 +126,8 @@ def test_the_published_pages_have_each_table_of_the_comparison_once_and_are_all_
 def test_numbers_of_partitions_are_compared_within_a_round() -> None:
     found = {3: [{"rate": 10.0}, {"rate": 40.0}], 16: [{"rate": 5.0}, {"rate": 20.0}]}
 
-    assert scaling.table_of(found)[1:] == [["3", "1"], ["16", "**0.500** (0.500 to 0.500)"]]
-    assert scaling.table_of({16: found[16]})[1] == ["16", "**12.50** (5 to 20)"]
+    assert scaling.table_of(found)[1:] == [["3", "1"], ["16", "**0.50** (0.50 to 0.50)"]]
+    assert scaling.table_of({16: found[16]})[1] == ["16", "**12** (5.0 to 20)"]
 
 
 @pytest.mark.parametrize("store", STORES.values())

@@ -49,7 +49,7 @@ def test_the_gain_is_the_median_of_the_ratios_of_the_rounds() -> None:
         "16",
         "**400** (300 to 1,600)",
         "**200** (100 to 400)",
-        "**3** (2 to 4)",
+        "**3.0** (2.0 to 4.0)",
         "50",
         "99",
     ]

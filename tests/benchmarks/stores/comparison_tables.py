@@ -1,11 +1,11 @@
 """The results of `compare.py` as tables and a chart."""
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median
 
-from tables import Table, cell
+from tables import Table, cell, rounded
 from workloads import (
     APP_COMMAND,
     BATCHES,
@@ -30,10 +30,12 @@ from workloads import (
     Workload,
 )
 
-from rewind.bench.report import format_figure
 from stores.system import Facts
 
 OURS = "rewind"
+OUR_STORES = (OURS, "rewind-3", "baseline")
+CLOSEST = ("nats-always", "postgresql")  # Their acknowledgements mean what Rewind's do.
+OUR_WORKLOADS = (APP_COMMAND, FOLLOWED_COMMAND, SUBSCRIBED, FIVE_GROUPS, FAILOVER)  # No other store runs these.
 OUR_COLOUR, OTHER_COLOUR = "#c8553d", "#9aa5b1"
 LABEL_ROOM = 1.4  # times the longest bar, for the figure behind it
 P50, P99 = "append p50, ms", "append p99, ms"
@@ -62,7 +64,7 @@ THROUGHPUT = (
     Measure("commands a second on 500 events", LONG_COMMAND, "commands a second"),
     Measure("commands a second beside a subscription and a group", FOLLOWED_COMMAND, "commands a second"),
     Measure("commands a second, 16 in flight in one process", SHARED_COMMAND, "commands a second"),
-    Measure("the same through `rewind.app`, with a warm cache", APP_COMMAND, "commands a second"),
+    Measure("commands a second through `rewind.app`, 16 in flight, warm cache", APP_COMMAND, "commands a second"),
     Measure("the same by two tags and a condition (DCB)", DCB_COMMAND, "commands a second"),
 )
 WITH_READERS = (
@@ -82,7 +84,7 @@ TAILS = (
 )
 FAILOVERS = (Measure("slowest append when a leader is killed, ms", FAILOVER, "append max, ms"),)
 COSTS = tuple(
-    Measure(f"{who}, {title}", workload, f"processor time of {who}, µs/event")
+    Measure(f"CPU µs of the {who}, {title}", workload, f"processor time of {who}, µs/event")
     for title, workload in (
         ("a command", COMMAND),
         ('a command with `consistency="leader"`', LEADER_COMMAND),
@@ -108,6 +110,11 @@ class Results:
     rounds: Mapping[str, Sequence[Figures]]
     left_out: Mapping[str, str]
 
+    def without(self, *stores: str) -> "Results":
+        """Return the results of all other stores."""
+        facts = {store: each for store, each in self.facts.items() if store not in stores}
+        return replace(self, facts=facts, rounds={store: each for store, each in self.rounds.items() if store in facts})
+
     def values(self, store: str, measure: Measure) -> list[float | None]:
         """Return a store's figure of each round; None where the workload did not run."""
         return [each.get(measure.workload.name, {}).get(measure.figure) for each in self.rounds[store]]
@@ -121,12 +128,21 @@ class Results:
 
 def tables_of(results: Results) -> dict[str, Table]:
     """Return the tables, by the names of their markers."""
+
+    def shared(*measures: Measure) -> list[Measure]:
+        return [each for each in measures if each.workload not in OUR_WORKLOADS]
+
+    own = [each for each in (*THROUGHPUT, *WITH_READERS, *FAILOVERS, *COSTS) if each.workload in OUR_WORKLOADS]
+    closest = results.without(*results.facts.keys() - {OURS, *CLOSEST})
+    compared = (*THROUGHPUT, *MEDIANS, *WITH_READERS, *FAILOVERS)
     return {
         "summary": _summary(results),
-        "throughput": _figures(results, THROUGHPUT),
-        "latency": _figures(results, (*MEDIANS, *TAILS, *WITH_READERS, *FAILOVERS)),
-        "ratios": _ratios(results, (*THROUGHPUT, *MEDIANS, *WITH_READERS, *FAILOVERS)),
-        "cpu": _figures(results, COSTS),
+        "closest": _ratios(closest, SUMMARY, lambda ratios: rounded(median(ratios))),
+        "throughput": _figures(results, shared(*THROUGHPUT)),
+        "latency": _figures(results, (*MEDIANS, *TAILS)),
+        "ratios": _ratios(results, compared if "baseline" in results.rounds else shared(*compared), cell),
+        "cpu": _figures(results, shared(*COSTS)),
+        "own": _figures(results.without(*results.facts.keys() - OUR_STORES), own),
         "stores": [
             ["", "version", "how it ran", "acknowledged means", "not promised"],
             *(
@@ -154,7 +170,7 @@ def _summary(results: Results) -> Table:
         if results.falls_behind(store, measure.workload):
             return FALLS_BEHIND
         values = [value for value in results.values(store, measure) if value is not None]
-        return format_figure(median(values)) if values else "-"
+        return rounded(median(values)) if values else "-"
 
     measures = _measured(results, SUMMARY)
     rows = [
@@ -176,16 +192,17 @@ def _figures(results: Results, measures: Sequence[Measure]) -> Table:
     return [["", *(results.facts[store].title for store in results.rounds)], *rows]
 
 
-def _ratios(results: Results, measures: Sequence[Measure]) -> Table:
+def _ratios(results: Results, measures: Sequence[Measure], show: Callable[[list[float]], str]) -> Table:
     def text(store: str, measure: Measure) -> str:
         if any(results.falls_behind(each, measure.workload) for each in (OURS, store)):
             return "-"
         pairs = zip(results.values(OURS, measure), results.values(store, measure), strict=True)
-        return cell(ours / theirs for ours, theirs in pairs if ours and theirs)
+        ratios = [ours / theirs for ours, theirs in pairs if ours and theirs]
+        return show(ratios) if ratios else "-"
 
     others = [store for store in results.rounds if store != OURS]
     rows = [[each.title, *(text(store, each) for store in others)] for each in _measured(results, measures)]
-    compared = [row for row in rows if set(row[1:]) != {"-"}]
+    compared = [row for row in rows if set(row[1:]) - {"-"}]
     return [["Rewind divided by", *(results.facts[store].title for store in others)], *compared]
 
 
@@ -204,7 +221,7 @@ def draw(results: Results, path: Path) -> None:
         axes = figure.add_subplot(3, 2, place)
         colours = [OUR_COLOUR if store == OURS else OTHER_COLOUR for store in medians]
         bars = axes.barh([results.facts[store].title for store in medians], list(medians.values()), color=colours)
-        axes.bar_label(bars, [format_figure(value) for value in medians.values()], padding=4, fontsize="small")
+        axes.bar_label(bars, [rounded(value) for value in medians.values()], padding=4, fontsize="small")
         axes.invert_yaxis()
         axes.set_xlim(right=LABEL_ROOM * max(medians.values(), default=1))
         axes.set_xticks([])

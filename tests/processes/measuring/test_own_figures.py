@@ -3,9 +3,15 @@
 import json
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
+from stores.large.events import HISTORY, content, events_file, stream_name
+from stores.large.subjects import Rewind
+
+import rewind
+from rewind_node.tools.local.demo import free_port_base
 
 pytestmark = pytest.mark.processes
 
@@ -66,3 +72,18 @@ def test_growth_is_measured_at_two_sizes(tmp_path: Path) -> None:
     (sizes,) = json.loads((tmp_path / "RESULTS.json").read_text())["growth"].values()
     assert [each["a command, client's CPU ms"] > 0 for each in sizes] == [True, True]
     assert "| 100 command IDs in a stream |" in (tmp_path / "RESULTS.md").read_text()
+
+
+def test_a_cluster_that_was_filled_in_bulk_serves_its_events_and_takes_more(tmp_path: Path) -> None:
+    subject, stream = Rewind(free_port_base(3), 0), stream_name(7, "orders")
+
+    subject.fill(tmp_path, events_file(tmp_path, 40, "orders"))
+
+    with (
+        subject.running(tmp_path, nullcontext) as running,
+        rewind.connect(running.address["servers"], timeout=60) as store,
+    ):
+        found = [(event.type, event.data, event.metadata) for event in store.read(stream)]
+        store.append(stream, rewind.NewEvent("Closed", b"{}"), HISTORY)
+        assert found == [content(7, 1 + number, "orders") for number in range(HISTORY)]
+        assert len(list(store.read_all())) == 40 * HISTORY + 1

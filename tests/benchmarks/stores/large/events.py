@@ -2,14 +2,21 @@
 
 import json
 import os
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from hashlib import blake2b
+from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 from uuid import UUID
 
+import msgpack
+
+Appended = tuple[str, int, str, bytes, dict[str, str] | None]  # stream, version, type, data, metadata
+
+HISTORY = 20  # the events of each stream
 EVENT_BYTES = 1024
-KINDS = {"random": 1170, "orders": 800}  # An event takes at least so many bytes in either store.
+KINDS = {"random": 1170, "orders": 800}  # An event takes about so many bytes in an uncompressed store.
 WORDS = "blue red black steel oak cotton large small desk lamp chair shirt cable kettle mug shelf towel pan bag case"
 LATER_TYPES = {  # Each has its weight, and the fields that it adds to those of every event.
     "ItemAdded": (6, "line_id item total"),
@@ -48,6 +55,25 @@ def content(number: int, version: int, kind: str) -> Content:
     data = {"order_id": _uuid("order", number), "customer_id": customer, "occurred_at": time.isoformat()}
     text = json.dumps(data | _drawn(random, fields), separators=(",", ":"))
     return Content(name, text.encode(), _drawn(random, "correlation_id causation_id") | {"user_id": customer})
+
+
+def events_file(folder: Path, streams: int, kind: str) -> Path:
+    """Return a file with the first event of every stream, then the second, and so on. All stores are filled from it."""
+    file = folder / f"{streams}-{kind}.events"
+    if not file.exists():
+        names, unfinished = [stream_name(number, kind) for number in range(streams)], file.with_suffix(".unfinished")
+        with unfinished.open("wb") as output:
+            for version in range(1, HISTORY + 1):
+                for number, name in enumerate(names):
+                    output.write(msgpack.packb((name, version, *content(number, version, kind))))
+        unfinished.rename(file)
+    return file
+
+
+def read_events(file: Path) -> Iterator[Appended]:
+    """Yield the events of an `events_file`."""
+    with file.open("rb") as opened:
+        yield from msgpack.Unpacker(opened, use_list=False)
 
 
 def _uuid(*parts: object) -> str:

@@ -1,28 +1,27 @@
-"""The two stores of `large_store.py`: filling them, and running each of their servers under a memory limit.
+"""The stores of `large_store.py`: filling them, and running each of their servers under a memory limit.
 
-Both get the same events in the same order: the first of every stream, then the second, and so on. A stream's events
+All get the same events in the same order: the first of every stream, then the second, and so on. A stream's events
 are therefore spread over the whole store, as after a long time of use.
 """
 
 import asyncio
-import json
+import subprocess
 import sys
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import uuid4
 
-from rewind import NewEvent, connect_async
+import msgspec
+
+from rewind.bench.fleet import BenchError
 from rewind_node.tools.local.local_cluster import LocalCluster
-from stores.large.events import content, stream_name
+from stores.large.events import read_events
 from stores.postgresql_servers import SERVERS, PostgresqlServers
 from stores.rewind_servers import NODES, PARTITIONS
 
-HISTORY = 20  # the events of each stream
-FILL_IN_FLIGHT = 32  # as many as `compare.py` has connections, so a log entry holds only a few events
-FILL_TIMEOUT_S = 300.0
+START_TIMEOUT_S = 300.0
 POSTGRESQL_PORTS = range(10, 13)  # offsets from the first port, between those of Rewind's nodes
 COLUMNS = "stream", "version", "type", "id", "data"
 STANDBYS_BEHIND = "SELECT count(*) FROM pg_stat_replication WHERE replay_lsn < pg_current_wal_flush_lsn()"
@@ -42,29 +41,17 @@ class Rewind:
 
     name = client = "rewind"
     title, python, data_files = "Rewind", sys.executable, "**/data.mdb"
+    compression = ""
 
     def __init__(self, port_base: int, memory_bytes: int) -> None:  # noqa: ARG002 - a node has no setting for it
         self._port_base = port_base
 
-    def fill(self, directory: Path, streams: int, kind: str) -> None:
+    def fill(self, directory: Path, events: Path) -> None:
         """Create the store, without a memory limit."""
-        with self._cluster(directory) as cluster:
-            cluster.start()
-            cluster.wait_ready()
-            asyncio.run(self._append_all(cluster.servers, streams, kind))
-
-    @staticmethod
-    async def _append_all(servers: str, streams: int, kind: str) -> None:
-        in_flight: deque[asyncio.Future[Any]] = deque()
-        async with await connect_async(servers, timeout=FILL_TIMEOUT_S) as store:
-            for version in range(HISTORY):
-                for number in range(streams):
-                    name, data, metadata = content(number, version + 1, kind)
-                    event = NewEvent(name, data, metadata=metadata)
-                    in_flight.append(await store.submit(stream_name(number, kind), event, version))
-                    if len(in_flight) == FILL_IN_FLIGHT:
-                        await in_flight.popleft()
-            await asyncio.gather(*in_flight)
+        words = directory, events.absolute(), self._port_base, self.compression
+        command = [self.python, "-m", "stores.large.filling", *map(str, words)]
+        if subprocess.run(command, cwd=Path(__file__).parents[2], check=False).returncode:
+            raise BenchError(f"filling {self.title} has failed; see its error above")
 
     @contextmanager
     def running(self, directory: Path, limit: Limit) -> Iterator[Running]:
@@ -78,12 +65,18 @@ class Rewind:
             for node in cluster.nodes:
                 with limit():
                     cluster.start_node(node)
-            cluster.wait_ready(FILL_TIMEOUT_S)
+            cluster.wait_ready(START_TIMEOUT_S)
             yield Running({"servers": cluster.servers}, elections)
 
     def _cluster(self, directory: Path) -> LocalCluster:
         program = self.python, "-P", "-m", "rewind_node"
         return LocalCluster(directory, nodes=NODES, partitions=PARTITIONS, port_base=self._port_base, program=program)
+
+
+class Compressed(Rewind):
+    """Three nodes that have had compression from their first event on."""
+
+    name, title, compression = "rewind-zstd", "Rewind with compression", "zstd"
 
 
 class Baseline(Rewind):
@@ -100,31 +93,30 @@ class Postgresql:
     """A primary and two standbys. Their shared buffers are a quarter of the memory, as PostgreSQL's manual advises."""
 
     name = client = "postgresql"
-    title, python, data_files = "PostgreSQL", sys.executable, "**/base/*/*"
+    title, python = "PostgreSQL", sys.executable
+    data_files = "**/base/*/1[6-9][0-9][0-9][0-9]*"  # The catalogs have numbers below 16384, and do not count.
 
     def __init__(self, port_base: int, memory_bytes: int) -> None:
         ports = [port_base + offset for offset in POSTGRESQL_PORTS]
         self._servers = PostgresqlServers(ports, {"shared_buffers": f"{memory_bytes // 4 // 1024}kB"})
 
-    def fill(self, directory: Path, streams: int, kind: str) -> None:
+    def fill(self, directory: Path, events: Path) -> None:
         """Create the store, without a memory limit."""
         try:
             self._servers.start(directory)
-            asyncio.run(self._insert_all(streams, kind))
+            asyncio.run(self._insert_all(events))
         finally:
             self._servers.stop()
 
-    async def _insert_all(self, streams: int, kind: str) -> None:
+    async def _insert_all(self, events: Path) -> None:
         import asyncpg
 
         connection = await asyncpg.connect(**self._servers.address())
-        for version in range(1, HISTORY + 1):
-            rows = []
-            for number in range(streams):
-                name, data, metadata = content(number, version, kind)
-                data += json.dumps(metadata, separators=(",", ":")).encode() if metadata else b""
-                rows.append((stream_name(number, kind), version, name, uuid4(), data))
-            await connection.copy_records_to_table("events", records=rows, columns=COLUMNS)
+        rows = (
+            (stream, version, name, uuid4(), data + (msgspec.json.encode(metadata) if metadata else b""))
+            for stream, version, name, data, metadata in read_events(events)
+        )
+        await connection.copy_records_to_table("events", records=rows, columns=COLUMNS)
         # Otherwise the measured reads would write hint bits, and a vacuum would run beside them.
         await connection.execute("VACUUM (FREEZE, ANALYZE) events")
         await connection.execute("CHECKPOINT")

@@ -121,7 +121,10 @@ HOT_FUNCTIONS = {
     "rewind_node.partition.reads.stream_reader": "_read_rows",
 }
 # These take `*args`, which have no names.
-VARIADIC = {"_all", "Group", "HEADER.pack", "logger.warning", "partial", "self._log", "self.rewind", "STATE.pack"}
+VARIADIC = {
+    "_all", "Group", "HEADER.pack", "logger.warning", "native_implementation", "partial", "self._log", "self.rewind",
+    "STATE.pack",
+}  # fmt: skip
 
 
 def modules() -> dict[str, Path]:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from rewind_cluster.clock import CLOCK_AHEAD_MAX_US
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.feature_levels import FIRST, V0_3
+from rewind_cluster.feature_levels import FIRST, V0_3, V0_8
 
 REPLICAS_MAX = 7  # Seven replicas survive three simultaneous failures, and each further one slows every append.
 SPREAD_MAX = 8  # Labels in `spread`: more levels than any data centre has.
@@ -35,6 +35,7 @@ class Settings:
     clock_lead_us: int | None = CLOCK_AHEAD_MAX_US + 5_000_000
     backup_max_age_us: int | None = None
     defrag_every_us: int | None = 7 * UNITS_US["d"]
+    compression: bool = False
 
     def change(self, name: str, value: str) -> "Settings":
         """Return these settings with one changed, or raise `InvalidArgumentError`."""
@@ -112,6 +113,12 @@ def _yes_or_no(name: str, value: str) -> bool:
     return value == "yes"
 
 
+def _zstd_or_off(name: str, value: str) -> bool:
+    if value not in ("zstd", "off"):
+        raise InvalidArgumentError(f"{name} is {value!r}, neither zstd nor off")
+    return value == "zstd"
+
+
 SETTINGS = {
     "replicas": Setting("replicas", _odd_number, str, FIRST, "of each partition: 1, 3, 5 or 7"),
     "replace-after": Setting(
@@ -143,6 +150,10 @@ SETTINGS = {
     "defrag-every": Setting(
         "defrag_every_us", _duration_us, _duration_text, V0_3,
         "a node rewrites its database to remove deleted data\nat most this often: 7d, never",
+    ),
+    "compression": Setting(
+        "compression", _zstd_or_off, lambda is_on: "zstd" if is_on else "off", V0_8,
+        "of the events that nodes store from now on; it saves\ndisk space and costs CPU time: zstd, off",
     ),
     "balance": Setting("balance", _yes_or_no, None, FIRST, "no: cancel the rebalancing in progress"),
 }  # fmt: skip

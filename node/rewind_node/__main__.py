@@ -12,7 +12,7 @@ from rewind_cluster.util.extras import missing_extra
 from rewind_cluster.util.hangups import ignoring_hangups
 from rewind_node.exits import UsageError
 
-EXTRA_MODULES = ("lmdb", "prometheus_client", "starlette", "structlog", "uvicorn")
+EXTRA_MODULES = ("lmdb", "prometheus_client", "starlette", "structlog", "uvicorn", "zstandard")
 LINUX_COMMANDS = ("run", "dev", "demo")  # these start nodes; a key can be made on any system
 PORTABLE = {"--memory", "--help", "-h"}  # with these flags, they need nothing of Linux
 GC_ALLOCATIONS = 50_000  # allocations between two garbage collections; imports create no garbage

@@ -11,6 +11,7 @@ from zipfile import ZipFile
 import pytest
 
 from rewind_cluster import fast
+from rewind_node.storage.base.compression import dictionary
 
 ROOT = Path(__file__).parents[2]
 
@@ -26,6 +27,7 @@ def test_without_a_compiler_a_wheel_is_pure_python_with_one_warning(tmp_path: Pa
     (wheel,) = tmp_path.glob("*-py3-none-any.whl")
     with ZipFile(wheel) as files:
         assert not [name for name in files.namelist() if name.endswith(".so")]
+        assert files.read("rewind_node/storage/base/rows.zdict") == dictionary()
     assert built.stderr.count("goes without its native module") == 1
 
 

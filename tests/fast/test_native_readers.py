@@ -28,6 +28,7 @@ from rewind_node.partition.reads.range_reader import Limits, RangeRead, RangeRea
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.reads.stream_reader import StoredRuns, StreamReader
 from rewind_node.storage.base import layout
+from rewind_node.storage.base.compression import TRAILER, is_compressed
 from rewind_node.storage.base.errors import NotCachedError
 from rewind_node.storage.index import segment_tree, stream_blocks
 from rewind_node.storage.log import position_blocks
@@ -237,6 +238,51 @@ def test_altered_entries_are_read_identically(agreed, seed):
 
 
 @pytest.mark.parametrize("seed", PARSER_SEEDS)
+def test_altered_frames_are_read_identically(agreed, seed):
+    log, table, errors = StoredLog(2 * seed + 1, 20, sizes=(1, 300)), layout.log_table(1), 0
+    engine = log.store.engine
+
+    for entry in log.entries:
+        original, key = log.originals[entry.index - 1], layout.U64.pack(entry.index)
+        stream = next((each for each in STREAMS if each.encode() in entry.data), "none")
+        stored = engine.get(table, key, stored=True)
+        for size in range(12 * is_compressed(stored)):
+            for value in (altered(stored, log.chance), stored[:size] + TRAILER):
+                engine.put_stored(table, [(key, value)])
+                errors += isinstance(agreed(read_entry, log, original, ALL, False), str)
+                agreed(lambda *read: read_stream(*read).appends, log, original.context, stream)
+        engine.put_stored(table, [(key, stored)])
+
+    assert errors
+
+
+@pytest.mark.parametrize("sizes", [(300,), (5000,)])
+def test_both_readers_charge_for_decompression(agreed, sizes):
+    compressed, plain = (StoredLog(1, 30, sizes=sizes, compacted=0, splits=(False,)) for _ in range(2))
+    plain.decompress()
+    entry_bytes = sum(len(each.data) for each in plain.entries if each.context == 2)
+
+    def check():
+        cost, less = (
+            RangeReader(log.store).read(log.index, 2, 0, ALL, UNLIMITED, reverse=False).cost
+            for log in (compressed, plain)
+        )
+        assert cost - less > 0.9 * entry_bytes
+        assert read_stream(compressed, 2, "bé").opened_bytes > 1.9 * read_stream(plain, 2, "bé").opened_bytes
+
+    assert agreed(check) is None
+
+
+@pytest.mark.usefixtures("agreed")
+def test_small_compressed_entries_are_read_without_the_references():
+    log = StoredLog(1, 30, sizes=(5, 300), splits=(False,))
+
+    with patch.object(RangeRead, "add_entry", None), patch.object(StoredRuns, "part", None):
+        assert read_range(log, 2, 0).events
+        assert read_stream(log, 2, "bé").appends
+
+
+@pytest.mark.parametrize("seed", PARSER_SEEDS)
 def test_altered_blocks_of_the_index_are_read_identically(agreed, monkeypatch, seed):
     monkeypatch.setattr(stream_blocks, "VALUE_BYTES_MAX", 300)
     log, errors = StoredLog(seed, 40, sizes=(1,)), 0
@@ -256,6 +302,7 @@ def test_altered_blocks_of_the_index_are_read_identically(agreed, monkeypatch, s
 
 def test_a_command_reads_its_stream_and_fills_the_cache_without_the_reference(agreed):
     log = StoredLog(1, 90, sizes=(5,))
+    log.decompress()  # The readers would decompress an entry a different number of times, and count that.
     log.index.cache.bytes_max = MUCH
 
     def read():

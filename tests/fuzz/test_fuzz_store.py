@@ -101,6 +101,11 @@ class StoreModel(RuleBasedStateMachine):
         if not self.in_pieces:  # the first call commits
             self.in_pieces, self.durable = True, deepcopy(self.model)
 
+    @precondition(lambda self: self.in_pieces)
+    @rule()
+    def switch_compression(self) -> None:
+        self.store.set_compression(is_on=not self.store.engine.compression.is_on)
+
     # Replicas and values.
 
     @rule(key=st.sampled_from(["founding", "k"]), value=st.binary(max_size=5))

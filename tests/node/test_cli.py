@@ -204,8 +204,8 @@ def test_a_client_only_installation_names_what_a_node_needs(tmp_path: Path) -> N
 
     assert ended.returncode == UsageError.code
     assert ended.stderr == (
-        "rewind-node: a node needs lmdb, prometheus_client, starlette, structlog, uvicorn, which the bare client "
-        "leaves out; pip install '.[node]' in a clone of Rewind\n"
+        "rewind-node: a node needs lmdb, prometheus_client, starlette, structlog, uvicorn, zstandard, "
+        "which the bare client leaves out; pip install '.[node]' in a clone of Rewind\n"
     )
 
 

@@ -12,6 +12,7 @@ from urllib.request import urlopen
 
 import psycopg
 import pytest
+from node_storage.searching import files_with
 from postgresql import postgresql_server
 from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
 from real_nodes.keyed_cluster import command
@@ -136,7 +137,7 @@ def test_a_standby_goes_on(node, tmp_path):
     def work(name):
         append(node, f"standby {name}")
         assert command("--servers", node.servers, "--timeout", WAIT_MAX_S, "backup", "run", repository).code == 0
-        return lambda: any(f"standby {name}".encode() in file.read_bytes() for file in standby.glob("shard-0/*"))
+        return lambda: bool(files_with(f"standby {name}".encode(), standby))
 
     work("")
     check_service([*PROGRAM, "restore", repository, "--follow", "--data-dir", standby], work)

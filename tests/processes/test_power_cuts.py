@@ -13,10 +13,11 @@ from functools import partial
 import pytest
 from chaos.plants import NODE_PROGRAM
 from long_runs import scaled
+from node_storage.searching import files_with
 from power_cuts.recording_disk import recording_disk
 from power_cuts.states import LOSSES, ONLY_SYNCED, Files
 from power_cuts.trial import Trial, labels_in
-from real_nodes.cluster import WAIT_MAX_S
+from real_nodes.cluster import WAIT_MAX_S, eventually
 from real_nodes.keyed_cluster import command
 from real_nodes.last_release import last_release
 
@@ -54,24 +55,31 @@ def restart(nodes, stop, program=PROGRAM):
 
 
 def test_three_nodes_keep_every_event_from_their_first_start_through_defragmentations_and_restarts(trial):
+    def stores_name(*, is_compressed):
+        store.append("person", rewind.NewEvent("Registered", NAME * 9))
+        found = succeed("dump", nodes.nodes[0].directory, "--search", NAME.decode(), program=execute)
+        return is_compressed in {json.loads(line).get("compressed") for line in found.splitlines()}
+
     with trial.nodes(trial.disk.path, 3) as nodes, ThreadPoolExecutor() as pool:
         with rewind.connect(nodes.serve().url, timeout=WAIT_MAX_S) as store:
-            store.append("person", rewind.NewEvent("Registered", NAME))
-            trial.append(nodes, 20, (10, 3000, 30_000, 100_000))
+            admin = partial(succeed, "--servers", nodes.servers, "--timeout", WAIT_MAX_S)
+            for compression in ("off", "zstd"):  # The defragmentation then compresses the first half.
+                admin("settings", "compression", compression)
+                eventually(partial(stores_name, is_compressed=compression == "zstd"), "the search finds the name")
+                trial.append(nodes, 10, (10, 3000, 30_000, 100_000), is_text=True)
             trial.append(nodes, 1, BEYOND_JOURNAL)
             store.erase("person", versions=rewind.ALL)
-        admin = partial(succeed, "--servers", nodes.servers, "--timeout", WAIT_MAX_S)
         admin("settings", "defrag-every", "1s")
         erasing = pool.submit(admin, "deletions", "--wait")
         while not wait([erasing], 0.2).done:
-            trial.append(nodes, 1)
+            trial.append(nodes, 1, is_text=True)
         erased = erasing.result() and trial.disk.now
         for stop in (nodes.kill_all, nodes.stop):
             restart(nodes, stop)
-            trial.append(nodes, 3)
+            trial.append(nodes, 3, is_text=True)
 
     def check_erased(state):
-        assert not any(NAME in file.read_bytes() for file in state.rglob("*") if file.is_file()), "the name is back"
+        assert not files_with(NAME, state), "the name is back"
 
     switches = 0
     for cut in trial.cuts():

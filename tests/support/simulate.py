@@ -20,9 +20,8 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 from simulator.campaign import SeedResult, Totals, finished, resumed, run_seed, run_seeds
 from simulator.coverage import CoreCoverage, report
-from simulator.faults.cache_misses import with_misses
 from simulator.plan import Plan, from_json
-from simulator.profiles import draw_plan
+from simulator.profiles import campaign_plan
 from simulator.report import counted, report_lines
 from simulator.run import Outcome, run
 from simulator.shrink import shrink
@@ -59,9 +58,7 @@ def main(
         raise click.UsageError("give one of --seeds, --seed and --plan")
     if span is not None:
         sys.exit(_campaign(_seeds(span), jobs, json_file, folder, shrink_seconds, measure=measure))
-    plan = (
-        from_json(plan_file.read_text(encoding="utf-8")) if plan_file is not None else with_misses(draw_plan(seed or 0))
-    )
+    plan = from_json(plan_file.read_text(encoding="utf-8")) if plan_file is not None else campaign_plan(seed or 0)
     replay = f"python tests/support/simulate.py --seed {seed}" if plan_file is None else _replay(plan_file)
     outcome = run(plan, keep_trace=True)
     _print(outcome.trace_lines if trace else report_lines(outcome, replay))
@@ -120,7 +117,7 @@ def _campaign(
     _tell(totals, len(left) / minutes if left else 0.0, covered, to_stderr=json_file == STDOUT)
     if shrink_seconds:
         for result in totals.failing[earlier : earlier + SHRUNK_MAX]:
-            plan = with_misses(draw_plan(result.seed))
+            plan = campaign_plan(result.seed)
             _shrink(plan, run(plan), folder, shrink_seconds)
     return 1 if totals.failing else 0
 

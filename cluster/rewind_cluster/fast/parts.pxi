@@ -16,19 +16,22 @@ def read_part(
 
 
 def read_parts(
-    ChunkRow, stream_max, version_max, Py_ssize_t piece_bytes, log_table, log_key,
+    ChunkRow, stream_max, version_max, Py_ssize_t piece_bytes, log_table, log_key, open_frame,
     runs, store, partition, str stream, rows, enough, Py_ssize_t bytes_max,
 ):
     cdef EntryCursor entry = EntryCursor(stream_max, version_max)
     cdef bytes data, name = stream.encode()
     cdef uint64_t ahead
-    cdef Py_ssize_t offset, length, last_offset = 0, opened_bytes = 0, other_bytes = runs.opened_bytes
+    cdef Py_ssize_t offset, length, size, last_offset = 0, opened_bytes = 0, other_bytes = runs.opened_bytes
     parts, remaining, last_index = [], None, None
     with store.engine.getter(log_table(partition)) as get:
         for row, remaining in rows:
             first_version, event_count, index, offset, length = row[:]  # A plain tuple is unpacked much faster.
             # The reference keeps large entries unpacked, because they may have many parts of the stream.
             data = get(log_key(index)) if length < piece_bytes else None
+            size = frame_size(data)
+            if size:  # The reference reads an entry in pieces, and reports a corrupt frame.
+                data = (open_frame(data) or None) if size < piece_bytes else None
             try:
                 expect(data is not None and len(data) < piece_bytes)
                 entry.open(data)
@@ -44,10 +47,14 @@ def read_parts(
             except (ValueError, TypeError):
                 part = None
             if part is None:
+                compression = store.engine.compression
+                size = -compression.decoded_bytes
                 part = runs.part(store, partition, stream, row)
+                size += compression.decoded_bytes
                 other_bytes = runs.opened_bytes
             elif index != last_index or offset != last_offset:
                 opened_bytes, last_index, last_offset = opened_bytes + length, index, offset
+            opened_bytes += size
             parts.append(part)
             if remaining <= enough or opened_bytes + other_bytes >= bytes_max:
                 break

@@ -54,8 +54,10 @@ def unpack_positions(reference, PositionRow, first, last, bytes key, bytes value
     return reference(first, last, key, value)
 
 
-def add_entries(stream_max, version_max, Py_ssize_t piece_bytes, log_table, log_key, tuple erased, read, rows):
-    cdef RangeBuilder builder = RangeBuilder(EntryCursor(stream_max, version_max), erased, read)
+def add_entries(
+    stream_max, version_max, Py_ssize_t piece_bytes, log_table, log_key, open_frame, tuple erased, read, rows
+):
+    cdef RangeBuilder builder = RangeBuilder(EntryCursor(stream_max, version_max), open_frame, erased, read)
     cdef bytes data
     cdef uint64_t dense_min = DENSE_ENTRIES_MIN
     store, partition, rows = read.store, read.index.partition, iter(rows)
@@ -63,10 +65,9 @@ def add_entries(stream_max, version_max, Py_ssize_t piece_bytes, log_table, log_
         try:
             while (row := next(rows, None)) is not None:
                 index = row.index
-                data = get(log_key(index))
+                data = builder.decoded(get(log_key(index)))
                 if data is None or (len(data) == piece_bytes and number_at(data, BODY_BYTES_AT, 4) <= builder.body_max):
-                    data = store.entry(partition, index)
-                    builder.cost += LOOKUP_COST
+                    data = builder.whole_entry(read, index)
                 if not builder.try_add(data, index, row.first_position, row.count):
                     if not builder.add_by_reference(read, row):
                         return False
@@ -115,7 +116,7 @@ cdef class RangeBuilder:
     """A `RangeRead` in C variables. `load` and `save` copy the progress from and to its `Range`."""
 
     cdef EntryCursor entry
-    cdef object found, types, deletion_table, erased_id, erased_metadata, compacted
+    cdef object found, types, deletion_table, erased_id, erased_metadata, compacted, open_frame
     cdef bytes prefix
     cdef bint reverse, skips_missing
     cdef uint64_t context, expired, last_deletion, last_index, dense_count
@@ -134,7 +135,8 @@ cdef class RangeBuilder:
     cdef bint skips
     cdef uint64_t body_max
 
-    def __cinit__(self, EntryCursor entry not None, tuple erased, read):
+    def __cinit__(self, EntryCursor entry not None, open_frame, tuple erased, read):
+        self.open_frame = open_frame
         limits, selection = read.limits, read.selection
         self.entry, self.found, self.context, self.reverse = entry, read.found, read.context, read.reverse
         self.erased_id, self.erased_metadata = erased
@@ -166,6 +168,17 @@ cdef class RangeBuilder:
             return read.add_entry(row)
         finally:
             self.load()
+
+    cdef inline bytes decoded(self, bytes data):
+        """Return a stored row as it was written, and charge for its decompression."""
+        cdef Py_ssize_t size = frame_size(data)
+        self.cost += size
+        return (self.open_frame(data) or data) if size else data
+
+    cdef bytes whole_entry(self, read, index):
+        data, decoded_bytes = read.store.entry_and_cost(read.index.partition, index)
+        self.cost += LOOKUP_COST + decoded_bytes
+        return data
 
     cdef bint has_ended(self) noexcept:
         return self.events >= self.count_max or self.cost >= self.cost_max or self.through <= self.expired
@@ -216,7 +229,10 @@ cdef class RangeBuilder:
             first = index + 1
             for data in engine.iterate_values(table, log_key(first), min(<uint64_t>BATCH_ENTRIES, head - self.through)):
                 index += 1
-                if index - self.last_index > DENSE_DISTANCE_MAX or self.has_ended() or len(data) < BODY_AT:
+                if index - self.last_index > DENSE_DISTANCE_MAX or self.has_ended():
+                    return 0
+                data = self.decoded(data)
+                if len(data) < BODY_AT:
                     return 0
                 count = number_at(data, COUNT_AT, 4)
                 if not count or number_at(data, CONTEXT_AT, 4) != self.context:
@@ -225,8 +241,7 @@ cdef class RangeBuilder:
                 if count > head - self.through or number_at(data, INDEX_AT, 8) != index:
                     return 0
                 if len(data) == piece_bytes and number_at(data, BODY_BYTES_AT, 4) <= self.body_max:
-                    data = read.store.entry(read.index.partition, index)
-                    self.cost += LOOKUP_COST
+                    data = self.whole_entry(read, index)
                 if not self.try_add(data, index, self.through + 1, count):
                     return 0
                 self.cost -= INDEX_ROW_COST

@@ -5,7 +5,7 @@ how many bytes a log has.
 """
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from rewind_cluster.entry import Entry, is_compacted
@@ -14,12 +14,14 @@ from rewind_cluster.raft.messages import Append, Envelope
 from rewind_cluster.raft.options import RaftOptions
 from rewind_cluster.raft.raft import Raft
 from rewind_node.partition.replica import Replica
+from rewind_node.storage.log.log_pieces import compressed_size
 
 SMOOTHING = 4  # the rate is averaged over this many measurements, because reports and polls are not synchronized
 
 SAMPLES = 128  # the entries that are read to estimate a log's size
 STRIDE = 47  # the step between samples; a prime, so that all of them are visited
 SAMPLES_BYTES_MAX = 512 * 1024  # limits the samples of large entries, because one turn samples all partitions
+RATIO_CHANGE_SHARE = 1 / 8  # A compression ratio is measured again when this share of the log has been added or freed.
 
 
 class AppendQueue:
@@ -119,13 +121,32 @@ class Sizes:
     """The log sizes of a node's replicas in bytes, exact enough to decide whether another node has space for them.
 
     Bytes logged or freed since a replica was loaded are counted. Earlier ones are estimated from a sample of entries.
+
+    A copy is compressed or not as the setting says now, however the original is stored. So while compression is on, the
+    size is multiplied by the ratio to which another sample shrinks, and otherwise it is that of the plain entries.
     """
 
     def __init__(self) -> None:
         self._samples: dict[int, _LogSample] = {}
+        self._ratios: dict[int, _RatioSample] = {}
 
     def of(self, replica: Replica) -> int:
-        """Return about how many bytes a replica's log holds."""
+        """Return about how many bytes a copy of a replica's log needs."""
+        sample = self._ratios.get(replica.partition) if replica.store.engine.compression.is_on else None
+        return round(self._plain_bytes(replica) * (sample.ratio if sample else 1))
+
+    def measure_compression(self, replicas: Iterable[Replica]) -> None:
+        """Begin to measure one ratio that is missing or outdated, which takes some milliseconds."""
+        for replica in replicas:
+            if not replica.store.engine.compression.is_on:
+                return
+            last = self._ratios.get(replica.partition)
+            if last is None or last.replica is not replica or last.is_outdated(self._plain_bytes(replica)):
+                sample = self._ratios[replica.partition] = _RatioSample(replica, last.ratio if last else 1)
+                sample.read()
+                return
+
+    def _plain_bytes(self, replica: Replica) -> int:
         sample = self._samples.get(replica.partition)
         if sample is None or sample.replica is not replica:
             sample = self._samples[replica.partition] = _LogSample(replica)
@@ -135,10 +156,11 @@ class Sizes:
     def forget(self, partition: int) -> None:
         """Drop the sample of a replica that has left service, so that its memory is freed."""
         self._samples.pop(partition, None)
+        self._ratios.pop(partition, None)
 
     def resume(self) -> None:
         """Continue the samples that have waited for the disk."""
-        for sample in self._samples.values():
+        for sample in (*self._samples.values(), *self._ratios.values()):
             sample.read()
 
 
@@ -171,7 +193,37 @@ class _LogSample:
         if sum(self._sizes.values()) < SAMPLES_BYTES_MAX:
             data = self.replica.store.entry(self.replica.partition, index)
             # A gap is one small entry that stands for many compacted ones, so each of its indexes counts as 0 bytes.
-            self._sizes[index] = 0 if is_compacted(data) and Entry.decode(data).is_gap else len(data)
+            self._sizes[index] = 0 if is_compacted(data) and Entry.decode(data).is_gap else self._count(data)
+
+    def _count(self, data: bytes) -> int:
+        return len(data)
+
+
+class _RatioSample(_LogSample):
+    """A sample that compresses its entries. Until all are read, the `previous` ratio holds."""
+
+    def __init__(self, replica: Replica, previous: float) -> None:
+        super().__init__(replica)
+        self._previous = previous
+        self._changed_bytes = replica.logged_bytes + replica.freed_bytes
+        self._plain_bytes = self._compressed_bytes = 0
+
+    @property
+    def ratio(self) -> float:
+        """The share of their size that the entries need with compression."""
+        return self._previous if self._unread or not self._plain_bytes else self._compressed_bytes / self._plain_bytes
+
+    def is_outdated(self, log_bytes: int) -> bool:
+        """Return whether it is finished, and much of the log has been written, applied or freed since it began."""
+        replica = self.replica
+        changed_bytes = replica.logged_bytes + replica.freed_bytes - self._changed_bytes
+        share = max(changed_bytes / max(1, log_bytes), (replica.applied - self._last) / max(1, replica.applied))
+        return not self._unread and share > RATIO_CHANGE_SHARE
+
+    def _count(self, data: bytes) -> int:
+        self._plain_bytes += len(data)
+        self._compressed_bytes += compressed_size(self.replica.store.engine, data)
+        return len(data)
 
 
 def sample_indexes(last: int) -> list[int]:

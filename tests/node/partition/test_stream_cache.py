@@ -107,7 +107,7 @@ def test_a_read_takes_only_the_new_events_from_the_store(cluster, client, new, m
         client.append("cart", events_named(name))
     engine = cluster.leader(partition := cluster.partition_of("cart")).engine
     get, tables = engine.get, []
-    monkeypatch.setattr(engine, "get", lambda table, key: tables.append(table) or get(table, key))
+    monkeypatch.setattr(engine, "get", lambda table, *rest: tables.append(table) or get(table, *rest))
 
     assert client.read("cart") == client.read("cart") == NAMES + new
     assert tables.count(log_table(partition)) == (0 if len(new) == 1 else len(new))  # One comes from the log's cache.

@@ -8,6 +8,7 @@ from typing import Any
 
 import lmdb
 import pytest
+from node_storage.searching import files_with
 
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
@@ -193,6 +194,7 @@ def test_a_defragmentation_leaves_out_what_a_corrupt_page_keeps_from_being_delet
     store = Store(LmdbEngine.open(tmp_path))
     with pytest.raises(DamagedError):
         any(store.drop_partition(PARTITION, slice_bytes) for _ in range(1000))
+    assert files_with(b"body of", tmp_path)
 
     omitted = remaining_ranges(store.engine, PARTITION)
     run = store.engine.defragment(omitted)
@@ -205,4 +207,4 @@ def test_a_defragmentation_leaves_out_what_a_corrupt_page_keeps_from_being_delet
     assert store.drop_partition(PARTITION, slice_bytes)
     assert [list(store.position_rows(partition, 1, 0)) for partition in range(3)] == [POSITIONS, [], POSITIONS]
     store.engine.close()
-    assert b"body of" not in (tmp_path / "data.mdb").read_bytes()
+    assert not files_with(b"body of", tmp_path)

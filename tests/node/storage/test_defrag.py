@@ -11,6 +11,7 @@ from random import Random
 
 import psutil
 import pytest
+from node_storage.searching import files_with
 from planted.plant import Change, Plant, planted
 
 from rewind_node.storage.base.disk_reserve import DiskReserve
@@ -54,6 +55,7 @@ def directory(tmp_path: Path) -> Iterator[DataDirectory]:
     engine.commit()
     engine.put("a", [(key(0), b"")])
     engine.commit()
+    assert files_with_word(opened.path) == ["data.mdb", "journal"]
     yield opened
     opened.close()
 
@@ -67,7 +69,7 @@ def contents(engine: Tables, tables: tuple[str, ...] = TABLES) -> dict[str, dict
 
 
 def files_with_word(path: Path) -> list[str]:
-    return sorted(file.name for file in path.rglob("*") if file.is_file() and WORD in file.read_bytes())
+    return sorted(file.name for file in files_with(WORD, path))
 
 
 def finish(run: Defragmentation, between: Callable[[], None] = lambda: None) -> None:
@@ -97,7 +99,6 @@ def test_the_new_file_has_every_row_written_meanwhile_and_no_deleted_byte(direct
     for table, rows in contents(engine).items():
         model.create_table(table)
         model.put(table, list(rows.items()))
-    assert files_with_word(directory.path) == ["data.mdb", "journal"]
 
     finish(engine.defragment(), lambda: write_randomly(random, engine, model))
     model.put("a", NOTE)

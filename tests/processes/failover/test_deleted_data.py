@@ -1,6 +1,7 @@
 """Deleted data on real nodes: it leaves their files and the backups, and its space is used again."""
 
 import json
+import os
 import subprocess
 import sys
 import tarfile
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import duckdb
 import pytest
+from node_storage.searching import files_with
 from real_nodes.cluster import RealCluster, eventually
 from real_nodes.keyed_cluster import command
 
@@ -23,6 +25,7 @@ from rewind_cluster.feature_levels import V0_8
 from rewind_node.storage.base.layout import COMPACT_ROWS
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.log.store import Store
+from rewind_node.tools.local.local_cluster import readiness_problem
 
 pytestmark = pytest.mark.processes
 
@@ -42,8 +45,7 @@ def run(cluster: RealCluster, *words: object):
 
 
 def files_with_word(cluster: RealCluster, word: bytes = WORD) -> list[Path]:
-    files = (file for node in cluster.nodes for file in node.directory.rglob("*") if file.is_file())
-    return [file for file in files if word in file.read_bytes()]
+    return files_with(word, *(node.directory for node in cluster.nodes))
 
 
 def backup_has_word(repository: Path, word: bytes = WORD) -> bool:
@@ -106,6 +108,7 @@ def delete_secrets(store: rewind.Store) -> None:
 def test_deleted_data_leaves_all_files_and_the_backup_although_nodes_are_killed(cluster, make_cluster, tmp_path):
     (repository := tmp_path / "backups").mkdir()
     with rewind.connect(cluster.url, timeout=60) as store:
+        assert run(cluster, "settings", "compression", "zstd").code == 0
         write_secrets(store)
         assert run(cluster, "settings", "defrag-every", "1s").code == 0
         assert run(cluster, "backup", "run", repository).code == 0
@@ -120,6 +123,7 @@ def test_deleted_data_leaves_all_files_and_the_backup_although_nodes_are_killed(
                 eventually(lambda: len(list(expiring.read("stream", after=None))) == 1, "events expire", GONE_MAX_S)
             cluster.start_node(down)
             cluster.wait_serving()
+            assert run(cluster, "settings", "compression", "off").code == 0
             cluster.kill(killed)
             cluster.start_node(killed)
 
@@ -162,6 +166,7 @@ def test_erased_fields_leave_all_files_backups_and_copies_and_the_other_values_s
             run(cluster, "settings", "defrag-every", "1s").code == run(cluster, "export", "--parquet", copy).code == 0
         )
         earlier = json.loads(run(cluster, "--json", "backup", "run", repository).out)["until"]
+        assert files_with_word(cluster)
 
         store.erase_fields("order", [1], ["name", "lines.note", "$metadata.ip", "$tags.email"])
         expected = contents(store)
@@ -253,6 +258,7 @@ def test_a_corrupt_key_that_no_reader_needs_does_not_keep_deleted_data_on_the_di
     with rewind.connect(cluster.serve().url, timeout=60) as store:
         assert run(cluster, "settings", "defrag-every", "1s").code == 0
         store.append("erased", NewEvent("Secret", WORD))
+        assert files_with_word(cluster)
         store.erase("erased", versions=[1])
 
         eventually(lambda: not stages(store), "the deleted data is gone", GONE_MAX_S)
@@ -291,6 +297,7 @@ def test_a_full_disk_takes_appends_again_after_a_deletion_and_shrinks_once_it_ha
         with store.with_context("first") as first, store.with_context("second") as second:
             first.append("secret", NewEvent("Secret", WORD))
             written = fill(store, first)
+            assert files_with_word(cluster)
             store.delete_context("first")
             eventually(lambda: stages(store) == {("no-space", (node.name,))}, "the node lacks room", GONE_MAX_S)
             eventually(takes_appends, "the freed pages are used")
@@ -303,4 +310,31 @@ def test_a_full_disk_takes_appends_again_after_a_deletion_and_shrinks_once_it_ha
 
         assert run(cluster, "deletions", "--wait").code == 0
     assert data_file.stat().st_size < 0.6 * full_bytes
+    assert files_with_word(cluster) == []
+
+
+def test_deletions_on_a_full_disk_keep_rows_compressed_although_the_setting_is_off(make_cluster, mount):
+    cluster = make_cluster(nodes=1, partitions=1, program=(sys.executable, "-P", "-c", NODE_WITH_SHORT_DELAYS))
+    node = cluster.nodes[0]
+    mount(node.directory, size=26 << 20)
+    with rewind.connect(cluster.serve().url, timeout=60) as store:
+        for setting in (("compression", "zstd"), ("defrag-every", "1s")):
+            assert run(cluster, "settings", *setting).code == 0
+        for _ in range(150):  # Uncompressed they would fill the disk, and the deletion rewrites them all.
+            store.append("doomed", NewEvent("Secret", WORD * 9))
+            store.append("kept", NewEvent("Public", b"stays " * 10_000))
+            store.append("doomed", NewEvent("Secret", WORD * 9))
+            store.append("kept", NewEvent("Public", b"stays " * 20_000))
+        assert files_with_word(cluster)
+        assert run(cluster, "settings", "compression", "off").code == 0
+        space = os.statvfs(node.directory)
+        (filler := node.directory / "filler").write_bytes(bytes(space.f_bavail * space.f_frsize - (4 << 20)))
+        eventually(lambda: "disk space" in (readiness_problem(node) or ""), "the disk is full")
+
+        store.delete_stream("doomed")
+        eventually(lambda: stages(store) == {("no-space", (node.name,))}, "the log is compacted", GONE_MAX_S)
+        filler.unlink()
+
+        assert run(cluster, "deletions", "--wait").code == 0
+        assert sum(event.data.count(b"stays") for event in store.read("kept")) == 150 * 30_000
     assert files_with_word(cluster) == []

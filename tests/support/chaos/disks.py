@@ -21,6 +21,7 @@ from pathlib import Path
 from random import Random
 
 from chaos.commands import CommandError, run, try_all
+from rewind_node.tools.dump.search import contents
 
 DISK_BYTES = 384 << 20  # a run of some minutes writes 100 MB on each node
 EXT4_IOC_SHUTDOWN = 0x8004587D
@@ -88,6 +89,7 @@ class PlainDisk:
         """Flip bits and return their offsets: most near a `marker`, the others anywhere after the first two pages."""
         data = bytearray(self.data_file.read_bytes())
         marked = find_all(data, marker)
+        marked += [each.offset for each in contents(self.data_file) if each.is_compressed and marker in each.data]
         offsets = []
         for _ in range(count):
             if marked and random.random() < 0.8:

@@ -28,7 +28,7 @@ METADATAS = (
 class StoredLog:
     """Partition 1 of a store, with the contexts 1 and 2. The later half of each index is in memory.
 
-    Odd seeds have the index layout of data format 9, and even ones that of earlier formats.
+    Odd seeds have the index layout of data format 9 and compression, and even ones an earlier format.
     """
 
     def __init__(
@@ -42,6 +42,7 @@ class StoredLog:
         self.chance, self._sizes, self._splits = random.Random(seed), sizes, splits
         self.store = Store(MemoryEngine())
         self.store.raise_format(layout.COMPACT_ROWS if seed % 2 else layout.LEVEL_5_RECORDS)
+        self.store.set_compression(is_on=seed % 2 == 1)
         self.store.create_partition(1)
         self.index = EventIndex(1, self.store, 0)
         self.originals = [self._index_new_entry(number) for number in range(1, length // 2)]
@@ -65,6 +66,11 @@ class StoredLog:
         while not self.index.streams.write(applied):
             pass
         self.index.streams.finish_checkpoint(applied)
+
+    def decompress(self) -> None:
+        """Store all rows plainly."""
+        for table in (layout.log_table(1), layout.PIECES):
+            self.store.engine.put_stored(table, list(self.store.engine.scan(table, b"", b"\xff")))
 
     def expire(self, count: int) -> None:
         """Let the first entries of context 1 expire."""
@@ -114,7 +120,9 @@ class StoredLog:
 
     def _events(self, count: int) -> bytes:
         chance = self.chance
-        datas = [chance.randbytes(size) for size in chance.choices(self._sizes, k=count)]
+        datas = [
+            chance.randbytes(size)[: max(5, size // 4)].ljust(size) for size in chance.choices(self._sizes, k=count)
+        ]
         metadatas = chance.choices(METADATAS, k=count)
         ids, types = chance.randbytes(ID_BYTES * count), chance.choices("TÜ", k=count)
         return pack_events(Events(ids, types, datas, metadatas if any(metadatas) else None))

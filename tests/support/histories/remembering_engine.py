@@ -1,6 +1,6 @@
 """A memory engine that keeps deleted log entries until it is defragmented, as a database file does."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from rewind_node.storage.base.errors import NoRoomError
 from rewind_node.storage.base.layout import LOG_PREFIX, PIECES
@@ -29,13 +29,15 @@ class RememberingEngine(MemoryEngine):
 
     def live_entries(self) -> Iterator[bytes]:
         """Yield the parts of the entries that are stored now."""
-        return (
-            value for name, table in self._tables.items() if _holds_entries(name) for value in table.values.values()
-        )
+        return self._values(filter(_holds_entries, self._tables))
+
+    def _values(self, tables: Iterable[str]) -> Iterator[bytes]:
+        decode = self.compression.decode
+        return (decode(name, value) for name in tables for value in self._tables[name].values.values())
 
     def all_bytes(self) -> bytes:
         """Return all that a search of the files could find: the values of all tables, and earlier log entries."""
-        return b"\n".join([*self.written, *(row for table in self._tables.values() for row in table.values.values())])
+        return b"\n".join([*self.written, *self._values(self._tables)])
 
     def defragment(self, omitted: Sequence[TableRange] = ()) -> MemoryDefragmentation:
         """Begin a defragmentation."""

@@ -4,6 +4,12 @@ from rewind_cluster.entry import NO_DIGEST, Entry
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 
 
+def with_flipped_bit(value, bit):
+    """Return bytes in which one bit is flipped. Its number wraps around."""
+    place = bit // 8 % len(value)
+    return value[:place] + bytes([value[place] ^ 1 << bit % 8]) + value[place + 1 :]
+
+
 def flip(host, table, key):
     """Flip one bit of a stored value, directly in the engine."""
     value = bytearray(host.engine.get(table, key))

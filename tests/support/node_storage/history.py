@@ -36,6 +36,7 @@ class History:
         self.logs = [[] for _ in range(partitions + 1)]
         self._counts = Counter()
         self._streams = STREAMS
+        self.padding = b""  # The data of each new event ends with this.
         fork_points = (ForkPoint(0, NO_DIGEST, 0, 1, (0,)),) * len(self.logs)
         lineage = (
             [Lineage((Ancestor(source.cluster_id, 0, (0,) * len(self.logs)),), fork_points, 0, 1, (), (b"",))]
@@ -81,7 +82,7 @@ class History:
         count, counts = len(streams), self._counts
         versions = [counts[partition, context, stream] + 1 for stream in streams]
         run = RecordBatch(2, counts[partition] + 1, 1, 0, streams, versions, None, None)
-        datas = [self.random.randbytes(40) for _ in streams]
+        datas = [self.random.randbytes(40) + self.padding for _ in streams]
         events = pack_events(Events(self.random.randbytes(16 * count), ["T"] * count, datas, [None] * count))
         mark = pack_record(RecordKind.MARK, (NO_SESSION, 0, 0, {"source": counts[partition] + 1}))
         place = {"context": context, "first_position": counts[partition, context] + 1, "event_count": count}

@@ -54,12 +54,13 @@ class Trial:
         """Return nodes that are not started yet. All of a trial have the same ports."""
         return Nodes(self.scratch / "logs", data, count, self._port_base, program)
 
-    def append(self, nodes: Nodes, count: int, sizes: Sequence[int] = SMALL) -> None:
-        """Append events one after another, each of one of some sizes."""
+    def append(self, nodes: Nodes, count: int, sizes: Sequence[int] = SMALL, *, is_text: bool = False) -> None:
+        """Append events one after another, each of one of some sizes. Only text can be compressed."""
         with rewind.connect(nodes.url, timeout=WAIT_MAX_S) as store:
             for _ in range(count):
                 label = b"<<%d>>" % len(self.acknowledged)
-                data = label + self.random.randbytes(self.random.choice(sizes))
+                filling = self.random.randbytes(self.random.choice(sizes))
+                data = label + (filling.translate(b"acgt" * 64) if is_text else filling)
                 store.append(f"order-{self.random.randrange(20)}", rewind.NewEvent("Noted", data))
                 self.acknowledged[label] = self.disk.now
 

@@ -15,8 +15,7 @@ from pathlib import Path
 from typing import TextIO
 
 from simulator.coverage import measured
-from simulator.faults.cache_misses import with_misses
-from simulator.profiles import draw_plan
+from simulator.profiles import campaign_plan
 from simulator.run import Outcome, run
 
 COUNTS = ("operations", "faults", "cluster")
@@ -71,7 +70,7 @@ def run_seed(seed: int, data_file: Path | None = None) -> SeedResult:
     """Run one seed; with `data_file` measure which branches of the consensus core it takes."""
     started = time.monotonic()
     with measured(data_file) if data_file is not None else nullcontext():
-        outcome = run(with_misses(draw_plan(seed)))
+        outcome = run(campaign_plan(seed))
     return result_of(outcome, time.monotonic() - started)
 
 

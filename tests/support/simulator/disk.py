@@ -7,12 +7,15 @@ loss can become durable without being acknowledged. LMDB's transactions are atom
 
 from collections.abc import Sequence
 from copy import deepcopy
+from itertools import count
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
 from histories.remembering_engine import RememberingEngine
+from node_storage.corruption import with_flipped_bit
 
+from rewind_node.storage.base.compression import Compression
 from rewind_node.storage.base.disk_reserve import DISK_RESERVE_BYTES_MIN, DiskReserve
 from rewind_node.storage.base.errors import StorageFailedError, StorageFullError
 from rewind_node.storage.base.tables import Pair
@@ -70,9 +73,9 @@ class FaultyEngine(RememberingEngine):
     def _covered(self) -> int:
         return self.commits[-1].writes if self.commits else 0
 
-    def put(self, table: str, items: Sequence[Pair]) -> None:
+    def put_stored(self, table: str, items: Sequence[Pair]) -> None:
         """Write pairs, and count what they take of the disk."""
-        super().put(table, items)
+        super().put_stored(table, items)
         self.free_bytes -= sum(len(key) + len(value) for key, value in items)
 
     def commit(self) -> None:
@@ -122,6 +125,7 @@ class FaultyEngine(RememberingEngine):
                 kept = commit.writes
         del self._undo[:kept]
         self.commits.clear()
+        self.compression = Compression(self.page_value_bytes)
         self.crash()
 
     def copy(self, random: Random, watch: Stopwatch, now_us: int) -> "FaultyEngine":
@@ -152,11 +156,10 @@ class FaultyEngine(RememberingEngine):
         return [key for key, _ in self.scan(table, start, stop)] if table in self._tables else []
 
     def flip(self, table: str, key: bytes, bit: int) -> None:
-        """Flip one bit of a stored value."""
-        value = bytearray(self._tables[table].values[key])
-        bit %= len(value) * 8
-        value[bit // 8] ^= 1 << bit % 8
-        damaged = bytes(value)
+        """Flip one bit of a stored value, or the next that matters: some bits of a zstd frame do not."""
+        stored, decode = self._tables[table].values[key], self.compression.decode
+        variants = (with_flipped_bit(stored, each) for each in count(bit))
+        damaged = next(each for each in variants if decode(table, each) != decode(table, stored))
         self._tables[table].values[key] = damaged
         self.flips.append(Flip(table, key, damaged))
 

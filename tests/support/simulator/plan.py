@@ -27,7 +27,7 @@ class Shape:
     `tags`: see `simulator.deletions.tags`. `large`: see `simulator.faults.large_appends`.
     `cold`: see `simulator.faults.cache_misses`. `slow`: see `simulator.faults.slowness`.
     `machines`: a letter for each host, which is its `host` label; see `simulator.faults.shared_machines`.
-    `silent`: see `simulator.faults.silence`.
+    `silent`: see `simulator.faults.silence`. `compressed`: see `simulator.faults.compression`.
     """
 
     profile: str
@@ -52,6 +52,7 @@ class Shape:
     machines: str = ""
     slow: bool = False
     silent: bool = False
+    compressed: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,7 +29,9 @@ from simulator.faults import (
     silence,
     slowness,
 )
+from simulator.faults.cache_misses import with_misses
 from simulator.faults.clock_faults import draw_clock_faults
+from simulator.faults.compression import with_compression
 from simulator.faults.identities import FIRST_SEED, draw_identity_faults
 from simulator.faults.kinds import FAULT_KINDS, draw_faults
 from simulator.network import CALM, NetworkProfile
@@ -110,6 +112,11 @@ def draw_plan(seed: int) -> Plan:
     plan = limits.with_limits(_draw_kind_of_run(seed))
     is_large = source(seed, "large appends").random() < large_appends.CHANCE
     return replace(plan, shape=replace(plan.shape, large=is_large))
+
+
+def campaign_plan(seed: int) -> Plan:
+    """Return a seed's plan with the circumstances that only campaigns add."""
+    return with_compression(with_misses(draw_plan(seed)))
 
 
 def _draw_kind_of_run(seed: int) -> Plan:

@@ -21,6 +21,7 @@ from simulator.deletions.tags.workload import TagWorkload
 from simulator.deletions.workload import DeletionWorkload
 from simulator.disasters import plans as disasters
 from simulator.disasters.generations import run_generations
+from simulator.faults.compression import switch_now_and_then
 from simulator.faults.kinds import apply, heal_all
 from simulator.faults.large_appends import small_size_limits
 from simulator.faults.silence import check_noticed, small_bulk_limit
@@ -118,6 +119,8 @@ def _course(
     world.start()
     leaderships.watch()
     workload.begin()
+    if plan.shape.compressed:
+        switch_now_and_then(world, plan)
     for fault in plan.faults:
         world.at(fault.at_us, apply, world, fault)
     last_us = max((operation.at_us for operation in plan.operations), default=0)

@@ -39,6 +39,7 @@ from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.reads.erased_fields import Runs, UnreducedRun, mark_unreduced, readable_runs
 from rewind_node.partition.reads.hiding import hide_in_run
 from rewind_node.partition.reads.selection import LoggedRun, RemovedRun, Selection, SparseRun
+from rewind_node.storage.base.compression import open_frame
 from rewind_node.storage.base.errors import NotCachedError
 from rewind_node.storage.base.layout import U64, log_table
 from rewind_node.storage.log.log_pieces import PIECE_BYTES
@@ -171,7 +172,9 @@ class RangeRead:
         return is_added and not found.is_full(self.limits) and found.through > found.expired
 
 
-@native_implementation(STREAM_BYTES_MAX, VERSION_MAX, PIECE_BYTES, log_table, U64.pack, (ERASED_ID, ERASED_METADATA))
+@native_implementation(
+    STREAM_BYTES_MAX, VERSION_MAX, PIECE_BYTES, log_table, U64.pack, open_frame, (ERASED_ID, ERASED_METADATA)
+)
 def add_entries(read: RangeRead, rows: Iterable[PositionRow]) -> bool:
     """Add the entries of consecutive index rows to a range, and return whether it may go on after the last.
 
@@ -279,10 +282,10 @@ class RangeReader:
     def _add_proposed_runs(self, read: RangeRead, rows: list[StreamRow]) -> bool:
         """Add some runs of one large entry. Only their own records are verified and unpacked."""
         index, context, entry_index = read.index, read.context, rows[0].entry_index
-        data = self._store.entry(index.partition, entry_index)
+        data, decoded_bytes = self._store.entry_and_cost(index.partition, entry_index)
         if is_compacted(data):  # Its records have moved since they were indexed.
             return read.add_entry(_row_of(index, context, rows[0].first_version))
-        read.found.cost += ENTRY_COST_BYTES + len(data) // 8  # the cost of fetching it
+        read.found.cost += ENTRY_COST_BYTES + len(data) // 8 + decoded_bytes  # the cost of fetching it
         for row in rows:
             runs, cost = _unpack_one_run(data, row), RUN_OVERHEAD_BYTES + row.length
             if entry_index <= index.deletions.last_to_hide(context, index.streams.segments.compacted):
@@ -354,12 +357,12 @@ class RangeReader:
         if cached is not None:
             self._recent.move_to_end(key)
             return cached[1], ENTRY_COST_BYTES
-        data = self._store.entry(partition, row.index)
+        data, decoded_bytes = self._store.entry_and_cost(partition, row.index)
         runs = _unpack(data, context, row)
         # The cache outlives a replica, and its replacement may have a less compacted log. So these are not cached.
         if not is_compacted(data):
             self._add_to_cache(key, len(data) + RUN_OVERHEAD_BYTES * len(runs), runs)
-        return runs, ENTRY_COST_BYTES + len(data)
+        return runs, ENTRY_COST_BYTES + len(data) + decoded_bytes
 
     def _add_to_cache(self, key: tuple[int, ...], size: int, runs: Runs) -> None:
         self._recent[key] = (size, runs)

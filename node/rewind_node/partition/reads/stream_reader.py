@@ -36,6 +36,7 @@ from rewind_node.partition.indexes.deletion_table import StreamDeletions
 from rewind_node.partition.indexes.stream_cache import CACHED_STREAM_BYTES_MAX
 from rewind_node.partition.reads.erased_fields import remove_in_parts, without_comparing_erased
 from rewind_node.partition.reads.hiding import hide_in_part
+from rewind_node.storage.base.compression import open_frame
 from rewind_node.storage.base.errors import NotCachedError
 from rewind_node.storage.base.layout import U64, log_table
 from rewind_node.storage.base.page_cache import Lookup
@@ -161,7 +162,7 @@ class StoredRuns:
         return _after_holes(part, data) if data[1] == SPLIT_FORMAT else part
 
 
-@native_implementation(ChunkRow, STREAM_BYTES_MAX, VERSION_MAX, PIECE_BYTES, log_table, U64.pack)
+@native_implementation(ChunkRow, STREAM_BYTES_MAX, VERSION_MAX, PIECE_BYTES, log_table, U64.pack, open_frame)
 def read_parts(
     runs: StoredRuns,
     store: Store,
@@ -171,13 +172,15 @@ def read_parts(
     enough: int,
     bytes_max: int,
 ) -> tuple[list[ChunkRow], int | None]:
-    """Read the parts of index rows, until only `enough` events remain or `bytes_max` were opened.
+    """Read the parts of index rows, until only `enough` events remain or `bytes_max` were opened or decompressed.
 
     Each row comes with the number of events that remain after it. The last of these is returned with the parts.
     """
-    parts, remaining = [], None
+    parts, remaining, compression = [], None, store.engine.compression
     for row, remaining in rows:
+        decoded_before = compression.decoded_bytes
         parts.append(runs.part(store, partition, stream, row))
+        runs.opened_bytes += compression.decoded_bytes - decoded_before
         if remaining <= enough or runs.opened_bytes >= bytes_max:
             break
     return parts, remaining

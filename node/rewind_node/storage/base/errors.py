@@ -45,7 +45,7 @@ class DefragmentationError(StorageError):
 class CorruptKeyError(DefragmentationError):
     """The two adjacent `rows` of `table` are out of order, so one of them has a corrupt key."""
 
-    def __init__(self, table: str, rows: tuple[tuple[bytes, bytes], tuple[bytes, bytes]]) -> None:
+    def __init__(self, table: str, rows: list[tuple[bytes, bytes]]) -> None:
         super().__init__(f"the keys {rows[0][0].hex()} and {rows[1][0].hex()} of table {table} are out of order")
         self.table = table
         self.rows = rows

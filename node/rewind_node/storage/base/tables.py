@@ -8,6 +8,8 @@ written in the same transaction.
 Keys are 1 to `KEY_BYTES_MAX` bytes, compared bytewise. A batch of items must not be changed until the next commit,
 because the engine may have to replay it. A missing table raises `DamagedError`.
 
+Reads return values as they were written. Only the *stored* form of a value may be compressed; see `compression`.
+
 Within `cache.attempt`, a read may raise `NotCachedError`, and writes and commits are forbidden; see `page_cache`.
 
 There are two implementations, `lmdb_engine.LmdbEngine` and, for the simulator, `memory_engine.MemoryEngine`. One
@@ -19,6 +21,7 @@ from contextlib import AbstractContextManager
 from itertools import chain, islice, starmap
 from typing import Protocol
 
+from rewind_node.storage.base.compression import Compression
 from rewind_node.storage.base.errors import AppendOrderError
 from rewind_node.storage.base.page_cache import WAITING, PageCache
 
@@ -35,12 +38,13 @@ class TablesReader(Protocol):
     """The read side of `Tables`. `LmdbReader` implements only this."""
 
     cache: PageCache
+    compression: Compression
 
     def get(self, table: str, key: bytes) -> bytes | None:
         """Return the value of `key`, or None."""
 
     def getter(self, table: str) -> AbstractContextManager[Callable[[bytes], bytes | None]]:
-        """Return a block with a faster `get` for one table. The block must not write or commit."""
+        """Return a block with a faster `get` of one table's stored values. The block must not write or commit."""
 
     def floor(self, table: str, key: bytes) -> Pair | None:
         """Return the pair with the greatest key at or below `key`, or None."""
@@ -51,7 +55,9 @@ class TablesReader(Protocol):
     def count(self, table: str) -> int:
         """Return a table's stored row count, without reading its rows."""
 
-    def scan(self, table: str, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[Pair]:
+    def scan(
+        self, table: str, start: bytes, stop: bytes, *, reverse: bool = False, stored: bool = False
+    ) -> Iterator[Pair]:
         """Yield the pairs with `start <= key < stop` in ascending or, reversed, in descending order.
 
         The caller must finish or drop the iterator before the next write or commit.
@@ -61,7 +67,7 @@ class TablesReader(Protocol):
         """Return the values of the first `count` pairs from `start` on. It is faster per pair than `scan`."""
 
     def iterate_values(self, table: str, start: bytes, count: int) -> Iterable[bytes]:
-        """Return `values`, each read when it is taken. Use them within the block of a `getter`."""
+        """Return `values` as they are stored, each read when it is taken. Use them within the block of a `getter`."""
 
     def run(self, table: str, after: bytes, count: int) -> list[Pair]:
         """Return up to `count` pairs that follow the existing key `after`; an empty `after` means the start.

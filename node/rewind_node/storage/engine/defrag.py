@@ -5,6 +5,8 @@ keeps some of the latter. A new file, the *draft*, that is written row by row ne
 
 Each table is copied in key order, so the new file holds a prefix of it, and every write to that prefix is repeated
 there. A second pass compares the two files. Nothing here writes to the old file, so any failure only abandons the copy.
+
+Rows are copied in their stored form, so none grows. While compression is on, plain ones are compressed.
 """
 
 import os
@@ -19,6 +21,7 @@ import lmdb
 
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.util.formatting import format_bytes
+from rewind_node.storage.base.compression import plain_size
 from rewind_node.storage.base.disk_reserve import DiskReserve
 from rewind_node.storage.base.errors import (
     AppendOrderError,
@@ -44,6 +47,7 @@ from rewind_node.storage.engine.lmdb_writer import Change, LmdbWriter
 DRAFT_SUFFIX = ".defrag"  # The new file is in the folder `shard-0.defrag`, beside `shard-0`.
 INNER_DRAFT = "defrag"  # If `shard-0` is on another file system than its parent, it is in this folder of `shard-0`.
 SLICE_BYTES = 256 * 1024  # This much is copied or compared at once, which takes about a millisecond.
+COMPRESSING_SLICE_BYTES = 64 * 1024  # This much takes as long if it has to be compressed.
 COMPARE_S_MAX = 0.05  # A slice reads the new file for at most this long, because that waits for pages not in the cache.
 ROW_COST_BYTES = 64  # Each row counts as this much more than its size, because even an empty one takes time.
 COMMIT_BYTES = 1 << 20  # This bounds the uncommitted pages in memory, and the pages that one commit frees.
@@ -181,7 +185,8 @@ class FileDefragmentation:
             draft = self._running_draft()
             check_room(self._shard, 0)
             # A slice grows with the load, because the copy must outpace the logs.
-            slice_bytes = SLICE_BYTES + min(self._growth_bytes, SYNC_BYTES)
+            slice_bytes = COMPRESSING_SLICE_BYTES if self._source.compression.is_on else SLICE_BYTES
+            slice_bytes += min(self._growth_bytes, SYNC_BYTES)
             if table := self._first_unfinished(self._copied):
                 self._copy(draft, table, slice_bytes)
             elif table := self._first_unfinished(self._compared):
@@ -257,7 +262,7 @@ class FileDefragmentation:
         if table not in self._copied:
             draft.apply(("create", table))
         rows, self._copied[table] = found
-        draft.apply(("append", table, rows))
+        draft.apply(("append", table, self._source.compression.encode_stored(table, rows)))
         self._count_written(draft, _cost(rows))
 
     def _checked_slice(self, table: str, after: bytes, slice_bytes: int) -> tuple[list[Pair], bytes]:
@@ -273,7 +278,9 @@ class FileDefragmentation:
             return
         rows, last = self._slice(table, after, slice_bytes, draft)
         is_cut_short = len(rows) < len(expected[0]) and rows and last == rows[-1][0]
-        if rows != expected[0][: len(rows)] if is_cut_short else (rows, last) != expected:
+        old_rows, old_last = (expected[0][: len(rows)], last) if is_cut_short else expected
+        decode = self._source.compression.decode_pairs
+        if last != old_last or (rows != old_rows and decode(table, rows) != decode(table, old_rows)):
             raise DefragmentationError(f"table {table} differs in the new file")
         self._compared[table] = last
         self._mapped_bytes += _cost(rows)
@@ -292,12 +299,12 @@ class FileDefragmentation:
         deadline_s = monotonic() + COMPARE_S_MAX
         start, stop = self._next_range(table, after)
         rows: list[Pair] = []
-        for row in reader.scan(table, start, stop) if start != TABLE_END else ():
+        for row in reader.scan(table, start, stop, stored=True) if start != TABLE_END else ():
             if slice_bytes <= 0 or (draft and rows and monotonic() > deadline_s):
                 return rows, rows[-1][0]
             if row[0] != after:
                 rows.append(row)
-                slice_bytes -= len(row[1]) + ROW_COST_BYTES
+                slice_bytes -= plain_size(row[1]) + ROW_COST_BYTES
         return rows, stop
 
     def _next_range(self, table: str, key: bytes) -> KeyRange:
@@ -349,7 +356,7 @@ class FileDefragmentation:
 
 
 def _cost(rows: Sequence[Pair]) -> int:
-    return sum(len(value) + ROW_COST_BYTES for _, value in rows)
+    return sum(plain_size(value) + ROW_COST_BYTES for _, value in rows)
 
 
 def _check_order(source: TablesReader, table: str, after: bytes, rows: Sequence[Pair]) -> None:
@@ -362,4 +369,4 @@ def _check_order(source: TablesReader, table: str, after: bytes, rows: Sequence[
     for adjacent in (rows, *(source.around(table, key, 3) for key in ends)):
         for one, other in pairwise(adjacent):
             if one[0] >= other[0]:
-                raise CorruptKeyError(table, (one, other))
+                raise CorruptKeyError(table, source.compression.decode_pairs(table, [one, other]))

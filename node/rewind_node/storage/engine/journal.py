@@ -236,10 +236,24 @@ def _payload_at(data: bytes, offset: int, generation: int, number: int) -> bytes
         return None
     length, checksum = head[2:]
     sectors = _sectors_of(length)
+    payload = bytes(_untagged_record(data, offset, sectors)[HEAD_BYTES + sectors :][:length])
+    return payload if crc32(payload) == checksum else None
+
+
+def _untagged_record(data: bytes, offset: int, sectors: int) -> bytearray:
     record = bytearray(data[offset : offset + sectors * SECTOR_BYTES])
     record[::SECTOR_BYTES] = record[HEAD_BYTES : HEAD_BYTES + sectors]
-    payload = bytes(record[HEAD_BYTES + sectors :][:length])
-    return payload if crc32(payload) == checksum else None
+    return record
+
+
+def without_tags(data: bytes) -> bytes:
+    """Return a journal's bytes with those put back that tags have replaced, in the records of all generations."""
+    restored = bytearray(data)
+    for offset in range(0, len(data), SECTOR_BYTES):
+        if head := _head_at(data, offset):
+            sectors = min(_sectors_of(head[2]), (len(data) - offset) // SECTOR_BYTES)
+            restored[offset : offset + sectors * SECTOR_BYTES] = _untagged_record(data, offset, sectors)
+    return bytes(restored)
 
 
 def _is_damaged(data: bytes, offset: int, generation: int, number: int) -> bool:

@@ -28,6 +28,7 @@ from typing import Any
 import lmdb
 
 from rewind_cluster.errors import DamagedError
+from rewind_node.storage.base.compression import COMPRESSED_TABLES, Compression, is_compressed
 from rewind_node.storage.base.errors import StorageError, StorageFailedError, disk_failure
 from rewind_node.storage.base.page_cache import PageCache
 from rewind_node.storage.base.tables import Pair, TableRange
@@ -77,7 +78,7 @@ class LmdbEngine(LmdbWriter):
         self.cache = PageCache(self._pages)
         self._attach(environment)
 
-    def _attach(self, environment: lmdb.Environment) -> None:
+    def _attach(self, environment: lmdb.Environment, compression: Compression | None = None) -> None:
         """Start to use an environment, at first and after each defragmentation."""
         self._defragmentation: FileDefragmentation | None = None
         # The changes since the last commit, for the journal and for a replay if the map is full.
@@ -89,7 +90,7 @@ class LmdbEngine(LmdbWriter):
         self._reusable_bytes: int | None = None  # As of LMDB's last commit, and computed on demand.
         self._failed = False
         self._freed_pages = 0  # Pages freed since LMDB's last commit.
-        super().__init__(environment)
+        super().__init__(environment, compression)
         self._opened = (self._path / DATA_FILE).stat()
         self._journal = Journal(self._path, self.journal_state() or NO_JOURNAL)
         if self._journal.in_use:  # The last process did not shut down cleanly.
@@ -146,12 +147,14 @@ class LmdbEngine(LmdbWriter):
 
     def put(self, table: str, items: Sequence[Pair]) -> None:
         """Write pairs, replacing existing values."""
-        self._write("put", table, items)
+        self._write("put", table, self.compression.encode(table, items))
 
     def append(self, table: str, items: Sequence[Pair]) -> None:
         """Write ascending keys after the table's last. If they are not, raise `AppendOrderError` and write nothing."""
         assert not self.cache.is_attempt, "an attempt only reads"
         self._writes += 1
+        if self.compression.is_on:
+            items = self.compression.encode(table, items)
         try:  # This is `_perform`, without its indirect call: every log entry comes through here.
             added = self._append(table, items)
         except lmdb.MapFullError:
@@ -180,7 +183,9 @@ class LmdbEngine(LmdbWriter):
 
     def replace_run(self, table: str, after: bytes, count: int, items: Sequence[Pair]) -> None:
         """Atomically replace up to `count` pairs after the key `after` with `items`; on corruption, change nothing."""
-        self._write("replace_run", table, after, count, items)
+        replaced = self._stored_run(table, after, count) if table.startswith(COMPRESSED_TABLES) else ()
+        with self.compression.rewriting(was_compressed=any(is_compressed(value) for _, value in replaced)):
+            self._write("replace_run", table, after, count, self.compression.encode(table, items))
 
     @contextlib.contextmanager
     def atomically(self) -> Iterator[None]:
@@ -258,7 +263,7 @@ class LmdbEngine(LmdbWriter):
             ) from error
         sync_directory(self._path)
         old_environment = self._environment
-        self._attach(_open_for_writing(self._path, MAP_BYTES))
+        self._attach(_open_for_writing(self._path, MAP_BYTES), self.compression)
         self.after_switch()
         close_in_background(old_environment)
         if self._journal_bytes:

@@ -20,6 +20,7 @@ import lmdb
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import NATIVE
 from rewind_cluster.names import PARTITIONS_MAX
+from rewind_node.storage.base.compression import FIRST_BYTE, Compression
 from rewind_node.storage.base.disk_reserve import DiskReserve
 from rewind_node.storage.base.errors import FULL_CODES, RESTORE, StorageFailedError, StorageFullError
 from rewind_node.storage.base.layout import seal, unseal
@@ -27,7 +28,7 @@ from rewind_node.storage.base.page_cache import PageCache, Pages
 from rewind_node.storage.base.tables import TABLE_END, Pair
 from rewind_node.storage.engine.changed_keys import ChangedKeys
 from rewind_node.storage.engine.journal import JournalState
-from rewind_node.storage.engine.lmdb_pages import holds_all_pages
+from rewind_node.storage.engine.lmdb_pages import PAGE_HEADER_BYTES, holds_all_pages
 
 TABLES_MAX = PARTITIONS_MAX + 17  # One log per partition and for partition 0, and up to 16 shared tables.
 # The errors that mean corruption. Three of them are not obvious:
@@ -72,7 +73,8 @@ class LmdbReader:
 
     cache = PageCache(Pages())  # It is never enabled, so reads block. The engine has its own.
 
-    def __init__(self, environment: lmdb.Environment) -> None:
+    def __init__(self, environment: lmdb.Environment, compression: Compression | None = None) -> None:
+        self.compression = compression or Compression(environment.stat()["psize"] - PAGE_HEADER_BYTES)
         self._environment = environment
         self._path = Path(environment.path())
         self._tables = TableHandles(self._path)
@@ -91,23 +93,24 @@ class LmdbReader:
         """Open the environment in directory `path` for reading only. No other process may write to it meanwhile."""
         return cls(open_environment(path, readonly=True, create=False))
 
-    def get(self, table: str, key: bytes) -> bytes | None:
+    def get(self, table: str, key: bytes, stored: bool = False) -> bytes | None:
         """Return the value of `key`, or None."""
         try:
             if monotonic() >= self.cache.check_at:
                 self.cache.check(table, key)
-            return self._cursor(table).get(key)
+            value = self._cursor(table).get(key)
         except lmdb.Error as error:
             raise self._failure(error) from error
+        return self.compression.decode(table, value) if value and value[0] == FIRST_BYTE and not stored else value
 
     @contextmanager
     def getter(self, table: str) -> Iterator[Callable[[bytes], bytes | None]]:
-        """Return a block with a faster `get` for one table. The block must not write or commit."""
+        """Return a block with a faster `get` of one table's stored values. The block must not write or commit."""
         try:
             if not self.cache.is_attempt:
                 yield self._cursor(table).get
             elif NATIVE is None:
-                yield partial(self.get, table)
+                yield partial(self.get, table, stored=True)
             else:
                 yield NATIVE.CheckedGet(self._cursor(table).get, self.cache, table, table in self._changed.tables).get
         except lmdb.Error as error:
@@ -122,15 +125,15 @@ class LmdbReader:
                     cache.check(table, key, reverse=True)
                 pair = cache.pages.committed_floor(table, key)
                 if pair is not None and not self._changed.overlap(table, pair[0], key):
-                    return pair
+                    return self._decoded(table, pair)
                 if monotonic() >= cache.check_at:
                     cache.check(table, key)  # LMDB also reads the value at which its search ends.
             cursor = self._cursor(table)
             if cursor.set_range(key):
                 if cursor.key() == key or cursor.prev():
-                    return cursor.item()
+                    return self._decoded(table, cursor.item())
                 return None
-            return cursor.item() if cursor.last() else None
+            return self._decoded(table, cursor.item()) if cursor.last() else None
         except lmdb.Error as error:
             raise self._failure(error) from error
 
@@ -140,7 +143,7 @@ class LmdbReader:
             if monotonic() >= self.cache.check_at:
                 self.cache.check(table, TABLE_END, reverse=True)
             cursor = self._cursor(table)
-            return cursor.item() if cursor.last() else None
+            return self._decoded(table, cursor.item()) if cursor.last() else None
         except lmdb.Error as error:
             raise self._failure(error) from error
 
@@ -151,7 +154,9 @@ class LmdbReader:
         except lmdb.Error as error:
             raise self._failure(error) from error
 
-    def scan(self, table: str, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[Pair]:
+    def scan(
+        self, table: str, start: bytes, stop: bytes, *, reverse: bool = False, stored: bool = False
+    ) -> Iterator[Pair]:
         """Yield the pairs with `start <= key < stop` in ascending or, reversed, in descending order."""
         writes, cache, rows = self._writes, self.cache, 1
         checked: bytes | None = stop if reverse else start  # The rows up to this key need no further check.
@@ -169,7 +174,8 @@ class LmdbReader:
                 for pair in cursor.iterprev() if reverse else cursor.iternext():
                     if not start <= pair[0] < stop:
                         return
-                    yield pair
+                    value = pair[1]
+                    yield self._decoded(table, pair) if value and value[0] == FIRST_BYTE and not stored else pair
                     assert writes == self._writes, "a scan goes on after a write"
                     if (now := monotonic()) >= cache.check_at and (
                         now >= cache.sample_at
@@ -182,6 +188,10 @@ class LmdbReader:
 
     def values(self, table: str, start: bytes, count: int) -> list[bytes]:
         """Return the values of the first `count` pairs from `start` on."""
+        decode, found = self.compression.decode, self._stored_values(table, start, count)
+        return [decode(table, value) if value and value[0] == FIRST_BYTE else value for value in found]
+
+    def _stored_values(self, table: str, start: bytes, count: int) -> list[bytes]:
         cache = self.cache
         try:
             if monotonic() >= cache.check_at:
@@ -202,7 +212,7 @@ class LmdbReader:
         return found
 
     def iterate_values(self, table: str, start: bytes, count: int) -> Iterable[bytes]:
-        """Return `values`, large ones as they are taken. Use them within a `getter`, which translates LMDB's errors."""
+        """Return stored `values`, large ones as they are taken. Use them within a `getter`, which translates errors."""
         if monotonic() >= self.cache.check_at:
             self.cache.check(table, start, count)
         if table not in self._changed.tables and (values := self.cache.pages.committed_values(table, start, count)):
@@ -212,6 +222,9 @@ class LmdbReader:
 
     def run(self, table: str, after: bytes, count: int) -> list[Pair]:
         """Return the pairs that follow the existing key `after`, in stored order; an empty `after` means the start."""
+        return self.compression.decode_pairs(table, self._stored_run(table, after, count))
+
+    def _stored_run(self, table: str, after: bytes, count: int) -> list[Pair]:
         cache = self.cache
         try:
             if monotonic() >= cache.check_at:
@@ -253,7 +266,7 @@ class LmdbReader:
                 ahead = cursor.next()
         except lmdb.Error as error:
             raise self._failure(error) from error
-        return pairs
+        return self.compression.decode_pairs(table, pairs)
 
     def tables(self) -> list[str]:
         """Return the tables' names, sorted."""
@@ -275,6 +288,10 @@ class LmdbReader:
             raise StorageFailedError(
                 f"{self._path / DATA_FILE} does not say which journal continues it: {error}; {RESTORE}"
             ) from error
+
+    def _decoded(self, table: str, pair: Pair) -> Pair:
+        key, value = pair
+        return (key, self.compression.decode(table, value)) if value and value[0] == FIRST_BYTE else pair
 
     def _check_around(self, table: str, key: bytes, count: int) -> None:
         """Check the rows on both sides of a key, because LMDB reads the value at which a search ends."""

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 
 from rewind_cluster.errors import DamagedError
+from rewind_node.storage.base.compression import FIRST_BYTE, Compression, is_compressed
 from rewind_node.storage.base.page_cache import PageCache, Pages
 from rewind_node.storage.base.tables import KEY_BYTES_MAX, TABLE_END, Pair, TableRange, check_append
 
@@ -67,6 +68,7 @@ class MemoryEngine:
 
     def __init__(self) -> None:
         self.cache = PageCache(Pages())
+        self.compression = Compression(self.page_value_bytes)
         self._tables: dict[str, _Table] = {}
         # (table, key, previous value). An empty key means that the table was created.
         self._undo: list[tuple[str, bytes, bytes | None]] = []
@@ -77,31 +79,34 @@ class MemoryEngine:
         """Whether anything was written since the last commit."""
         return bool(self._undo)
 
-    def get(self, table: str, key: bytes) -> bytes | None:
+    def get(self, table: str, key: bytes, stored: bool = False) -> bytes | None:
         """Return the value of `key`, or None."""
-        return self._read(table, key).values.get(key)
+        value = self._read(table, key).values.get(key)
+        return self.compression.decode(table, value) if value and value[0] == FIRST_BYTE and not stored else value
 
     @contextmanager
     def getter(self, table: str) -> Iterator[Callable[[bytes], bytes | None]]:
-        """Return a block with `get` for one table."""
-        yield lambda key: self.get(table, key)
+        """Return a block with `get` of one table's stored values."""
+        yield lambda key: self.get(table, key, True)
 
     def floor(self, table: str, key: bytes) -> Pair | None:
         """Return the pair with the greatest key at or below `key`, or None."""
         found = self._read(table, key)
         offset = bisect_right(found.keys, key)
-        return self._pair(found, offset - 1) if offset else None
+        return self._pair(table, found, offset - 1) if offset else None
 
     def last(self, table: str) -> Pair | None:
         """Return the table's last pair, or None if it is empty."""
         found = self._read(table, TABLE_END)
-        return self._pair(found, -1) if found.keys else None
+        return self._pair(table, found, -1) if found.keys else None
 
     def count(self, table: str) -> int:
         """Return how many pairs a table holds."""
         return len(self._table(table).keys)
 
-    def scan(self, table: str, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[Pair]:
+    def scan(
+        self, table: str, start: bytes, stop: bytes, *, reverse: bool = False, stored: bool = False
+    ) -> Iterator[Pair]:
         """Yield the pairs with `start <= key < stop` in ascending or, reversed, in descending order."""
         found = self._read(table, stop if reverse else start)
         offsets = range(bisect_left(found.keys, start), bisect_left(found.keys, stop))
@@ -109,17 +114,17 @@ class MemoryEngine:
         for offset in reversed(offsets) if reverse else offsets:
             if self.cache.is_attempt:
                 self.cache.check(table, found.keys[offset])
-            yield self._pair(found, offset)
+            yield (key := found.keys[offset], found.values[key]) if stored else self._pair(table, found, offset)
             assert writes == self._writes, "a scan goes on after a write"
 
     def values(self, table: str, start: bytes, count: int) -> list[bytes]:
         """Return the values of the first `count` pairs from `start` on."""
         found = self._read(table, start)
         first = bisect_left(found.keys, start)
-        return [found.values[key] for key in found.keys[first : first + count]]
+        return [self.compression.decode(table, found.values[key]) for key in found.keys[first : first + count]]
 
     def iterate_values(self, table: str, start: bytes, count: int) -> Iterator[bytes]:
-        """Yield `values`, each read when it is taken."""
+        """Yield `values` as they are stored, each read when it is taken."""
         keys = self._read(table, start).keys
         first = bisect_left(keys, start)
         return (self._read(table, key).values[key] for key in keys[first : first + count])
@@ -130,13 +135,15 @@ class MemoryEngine:
         if after and after not in found.values:
             return []
         first = bisect_right(found.keys, after)
-        return [(key, found.values[key]) for key in found.keys[first : first + count]]
+        pairs = [(key, found.values[key]) for key in found.keys[first : first + count]]
+        return self.compression.decode_pairs(table, pairs)
 
     def around(self, table: str, key: bytes, count: int) -> list[Pair]:
         """Return up to `count` pairs on each side of the position of `key`."""
         found = self._read(table, key)
         offset = bisect_left(found.keys, key)
-        return [(each, found.values[each]) for each in found.keys[max(0, offset - count) : offset + count]]
+        pairs = [(each, found.values[each]) for each in found.keys[max(0, offset - count) : offset + count]]
+        return self.compression.decode_pairs(table, pairs)
 
     def tables(self) -> list[str]:
         """Return the tables' names, sorted."""
@@ -144,6 +151,10 @@ class MemoryEngine:
 
     def put(self, table: str, items: Sequence[Pair]) -> None:
         """Write pairs, replacing existing values."""
+        self.put_stored(table, self.compression.encode(table, items))
+
+    def put_stored(self, table: str, items: Sequence[Pair]) -> None:
+        """Write pairs whose values are in their stored form."""
         found = self._table(table)
         self._count_write()
         for key, value in items:
@@ -186,8 +197,10 @@ class MemoryEngine:
 
     def replace_run(self, table: str, after: bytes, count: int, items: Sequence[Pair]) -> None:
         """Replace the pairs that `run` returns with `items`."""
-        self.delete_run(table, after, count)
-        self.put(table, items)
+        stored, keys = self._table(table).values, [key for key, _ in self.run(table, after, count)]
+        with self.compression.rewriting(was_compressed=any(is_compressed(stored[key]) for key in keys)):
+            self.delete(table, keys)
+            self.put(table, items)
 
     @contextmanager
     def atomically(self) -> Iterator[None]:
@@ -253,7 +266,7 @@ class MemoryEngine:
         except KeyError:
             raise DamagedError(f"table {name} is missing") from None
 
-    @staticmethod
-    def _pair(table: _Table, offset: int) -> Pair:
+    def _pair(self, name: str, table: _Table, offset: int) -> Pair:
         key = table.keys[offset]
-        return key, table.values[key]
+        value = table.values[key]
+        return key, self.compression.decode(name, value) if value and value[0] == FIRST_BYTE else value

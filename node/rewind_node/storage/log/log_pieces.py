@@ -20,6 +20,7 @@ from struct import Struct
 
 from rewind_cluster.entry import HEADER, HEADER_BYTES, Entry
 from rewind_cluster.errors import DamagedError
+from rewind_node.storage.base.compression import is_compressed
 from rewind_node.storage.base.damaged_keys import delete_out_of_order, restore_keys
 from rewind_node.storage.base.layout import PIECES, U64, log_table, partition_range
 from rewind_node.storage.base.tables import Pair, Tables, TablesReader
@@ -28,6 +29,10 @@ from rewind_node.storage.log.log_end import index_of
 PIECE_BYTES = 4080  # The largest value in one LMDB overflow page: 4,096 bytes minus a 16-byte header.
 KEY = Struct(">HQH")  # Partition, index, piece number. Piece 0 follows the part in the log's table.
 REST_BYTES = PIECE_BYTES - KEY.size  # The bytes of the entry in each further piece.
+SAMPLED_PIECES = 8  # About so many pieces stand for a large entry when its compressed size is estimated.
+PIECES_FILL = (
+    0.8  # Partitions share table `pieces`, so it is not appended to, and its pages are less full than a log's.
+)
 _BODY_BYTES_FIELD = 8  # The position of the body length among the fields of an entry's header.
 
 
@@ -38,6 +43,18 @@ def further_pieces(partition: int, entry: Entry, page_value_bytes: int) -> Itera
     for number in range(-(-len(rest) // REST_BYTES)):
         key = KEY.pack(partition, entry.index, number)
         yield key, b"".join((rest[number * size : (number + 1) * size], key))
+
+
+def pieces_to_write(engine: Tables, partition: int, entry: Entry) -> list[Pair]:
+    """Return `further_pieces` in the order that fills pages best.
+
+    Compressed pieces share pages, often by twos. When a row does not fit at a page's end, LMDB moves the one before it
+    to the new page too, which would leave each alone. So neighbours are swapped: 85 % of a page is used, and not 45.
+    """
+    pieces = list(further_pieces(partition, entry, engine.page_value_bytes))
+    if engine.compression.is_active:
+        pieces[:-1:2], pieces[1::2] = pieces[1::2], pieces[:-1:2]
+    return pieces
 
 
 def size_of(stored: bytes) -> int:
@@ -77,6 +94,24 @@ def read_slice(engine: Tables, partition: int, index: int, stored: bytes, start:
     key, count, skipped = pieces_of(partition, index, start, stop, engine.page_value_bytes)
     joined = b"".join([stored[start:], *[piece[: -KEY.size] for piece in engine.values(PIECES, key, count)]])
     return joined[skipped : skipped + stop - start]
+
+
+def has_compressed_rows(reader: TablesReader, partition: int, first: int, last: int) -> bool:
+    """Return whether any row of the entries `first` to `last` is compressed."""
+    log = reader.scan(log_table(partition), U64.pack(first), U64.pack(last + 1), stored=True)
+    pieces = reader.scan(PIECES, KEY.pack(partition, first, 0), KEY.pack(partition, last + 1, 0), stored=True)
+    with suppress(DamagedError):  # A corrupt page may lie beyond these rows. Otherwise their rewrite meets it again.
+        return any(is_compressed(value) for rows in (log, pieces) for _, value in rows)
+    return False
+
+
+def compressed_size(engine: Tables, data: bytes) -> int:
+    """Return about how much room an entry needs with compression, and at most its size."""
+    size = max(PIECE_BYTES, engine.page_value_bytes)
+    starts = range(0, len(data), size)
+    sample = [data[start : start + size] for start in starts[:: max(1, len(starts) // SAMPLED_PIECES)]]
+    ratio = sum(map(engine.compression.needed_bytes, sample)) / max(1, sum(map(len, sample)))
+    return round(len(data) * min(1, ratio if len(data) <= size else ratio / PIECES_FILL))
 
 
 def put_pieces(engine: Tables, pieces: Iterable[Pair]) -> None:

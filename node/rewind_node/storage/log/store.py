@@ -28,6 +28,7 @@ from msgspec.structs import replace
 from rewind_cluster.entry import ENTRY_FORMAT, HEADER_BYTES, Entry, read_first_index, read_position_and_timestamp
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base import layout
+from rewind_node.storage.base.compression import plain_size
 from rewind_node.storage.base.damaged_keys import (
     check_adjacent_rows,
     delete_index_range,
@@ -53,8 +54,9 @@ from rewind_node.storage.log.log_end import counted_end, index_of, log_end, log_
 from rewind_node.storage.log.log_pieces import (
     PIECE_BYTES,
     delete_pieces,
-    further_pieces,
+    has_compressed_rows,
     pieces_of,
+    pieces_to_write,
     put_pieces,
     read_slice,
     reassemble,
@@ -91,6 +93,12 @@ class Store:
         # An older program checks the format in LMDB's file, before it reads the journal.
         self.engine.commit_without_journal()
         self._in_pieces, self.format = True, version
+
+    def set_compression(self, *, is_on: bool) -> None:
+        """Compress the entries that are written from now on, or stop doing so. Turning it on may commit."""
+        if is_on:
+            self.raise_format(layout.COMPACT_ROWS)
+        self.engine.compression.is_on = is_on
 
     # The node itself
 
@@ -195,6 +203,12 @@ class Store:
         # Only a row of exactly `PIECE_BYTES` can be the first piece of a larger entry.
         return data if len(data) != PIECE_BYTES else reassemble(self.engine, partition, index, data)
 
+    def entry_and_cost(self, partition: int, index: int) -> tuple[bytes, int]:
+        """Return `entry`, and how many bytes were decompressed for it."""
+        compression = self.engine.compression
+        before = compression.decoded_bytes
+        return self.entry(partition, index), compression.decoded_bytes - before
+
     def entry_or_record(self, partition: int, row: StreamRow) -> tuple[bytes, int]:
         """Return an entry, and the offset of a row's record in it. Of a plain entry in pieces, others are left out."""
         _, _, index, offset, length = row
@@ -213,7 +227,8 @@ class Store:
         def read(index: int) -> None:
             nonlocal cached_bytes
             data = get(U64.pack(index))
-            cached_bytes += len(self.entry(partition, index) if data is None or len(data) == PIECE_BYTES else data)
+            size = PIECE_BYTES if data is None else plain_size(data)
+            cached_bytes += len(self.entry(partition, index)) if size == PIECE_BYTES else size
 
         distinct = (index for index, _ in groupby(indexes))
         with self.engine.getter(layout.log_table(partition)) as get:
@@ -338,7 +353,7 @@ class Store:
             if entry.horizon:
                 covered += entry.index - entry.first_index
             if self._in_pieces and len(data) > PIECE_BYTES:
-                pieces += further_pieces(partition, entry, self.engine.page_value_bytes)
+                pieces += pieces_to_write(self.engine, partition, entry)
                 data = data[:PIECE_BYTES]
             rows.append((U64.pack(entry.index), data))
         if not pieces and not covered:  # The usual case is a single write, which is atomic by itself.
@@ -401,7 +416,8 @@ class Store:
         """
         table, first, last = layout.log_table(partition), entries[0].first_index, entries[-1].index
         end = max(counted_end(self.engine, partition), last)
-        with self.engine.atomically():
+        was_compressed = self.format >= layout.COMPACT_ROWS and has_compressed_rows(self.engine, partition, first, last)
+        with self.engine.atomically(), self.engine.compression.rewriting(was_compressed=was_compressed):
             # A single row is simply overwritten.
             if first < last:
                 self.engine.delete_range(table, U64.pack(first), U64.pack(last + 1))
@@ -410,7 +426,7 @@ class Store:
             if self._in_pieces:
                 delete_pieces(self.engine, partition, first, last)
                 for entry in entries:
-                    put_pieces(self.engine, further_pieces(partition, entry, self.engine.page_value_bytes))
+                    put_pieces(self.engine, pieces_to_write(self.engine, partition, entry))
             self._set_counted_end(partition, end)
 
     # Positions

@@ -34,7 +34,7 @@ from rewind_cluster.backups.layout import LogEnd
 from rewind_cluster.backups.names import FileName
 from rewind_cluster.backups.repository import Repository
 from rewind_cluster.bootstrap import BootstrapRecord
-from rewind_cluster.control_records import FeatureLevelChange
+from rewind_cluster.control_records import FeatureLevelChange, SettingChange
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import ClusterError, DamagedError, ProtocolError
 from rewind_cluster.names import CONTROL
@@ -42,6 +42,7 @@ from rewind_cluster.util.formatting import format_bytes, shown_time
 from rewind_node.exits import UsageError
 from rewind_node.storage.base.errors import StorageFullError
 from rewind_node.storage.base.layout import COMPACT_ROWS
+from rewind_node.storage.log.log_pieces import compressed_size
 from rewind_node.storage.log.prepared import Restore
 from rewind_node.storage.log.store import Store
 from rewind_node.tools.restore.catalog import DAMAGED_FILES_MAX, Catalog, check_reachable
@@ -219,6 +220,8 @@ class Restorer:
         self._progress.since_us = max(self._progress.since_us, source.last_file.header.since_us)
         if self._logs is None or goes_back:
             self._logs = self._open_logs(partitions, until)
+            self._store.set_compression(is_on=False)
+            self._choose_format(chained.from_iterable(stored_entries(self._store, CONTROL, 1)))
         self._copy_entries(source, self._logs, until_us)
 
     def _copy_entries(self, source: Source, logs: RestoredLogs, until_us: int) -> None:
@@ -233,8 +236,10 @@ class Restorer:
         entry_bytes = sum(plan.entry_bytes for plan in plans)
         # Of a parent's bytes, only the children that this node restores take room.
         share = (len(logs.partitions) - 1) / (len(ends) * split) if split > 1 and ends else 1
-        self._check_room(round(entry_bytes * share))
         self._choose_format(source.control_entries(plans[0], passes[0][CONTROL], until))
+        if self._store.engine.compression.is_on and self._room_bytes and self._room_bytes() < entry_bytes * share:
+            share *= self._compression_ratio(source.sample(plans[-1], passes[-1], until))
+        self._check_room(round(entry_bytes * share))
         self._observer.started(self.catalog.cluster_id, until_us, logs.partitions, entry_bytes)
         for plan, each in zip(plans, passes, strict=True):
             for name, block, entries in source.read(plan, each, until):
@@ -242,13 +247,26 @@ class Restorer:
                 self._observer.advanced(block.entry_bytes)
 
     def _choose_format(self, control_entries: Iterable[Entry]) -> None:
-        """Raise the data format now if the restored cluster will have it, so that earlier events get its layout too."""
-        changes = chained.from_iterable(map(changes_in, control_entries))
-        levels = (change.level for change in changes if isinstance(change, FeatureLevelChange))
-        compact = range(feature_levels.V0_8, feature_levels.PROGRAM + 1)  # `_check_level` refuses a higher one.
-        if self._store.format < COMPACT_ROWS and any(level in compact for level in levels):
+        """Take the data format and the compression that the restored cluster will have, for earlier events too."""
+        level, is_compressed = 0, self._store.engine.compression.is_on
+        for change in chained.from_iterable(map(changes_in, control_entries)):
+            match change:
+                case FeatureLevelChange() if change.level <= feature_levels.PROGRAM:  # `_check_level` refuses others.
+                    level = max(level, change.level)
+                case SettingChange(name="compression"):
+                    is_compressed = change.value == "zstd"
+        if self._store.format < COMPACT_ROWS and level >= feature_levels.V0_8:
             self._commit()  # Raising the format commits too, but without the progress.
             self._store.raise_format(COMPACT_ROWS)
+        self._store.set_compression(is_on=is_compressed and self._store.format >= COMPACT_ROWS)
+
+    def _compression_ratio(self, sample: Iterable[tuple[list[Entry], int]]) -> float:
+        """Return the share of their size that entries need with compression, given blocks of them with weights."""
+        ratios: list[float] = []
+        for entries, weight in sample:
+            needed_bytes = sum(compressed_size(self._store.engine, entry.data) for entry in entries)
+            ratios += [needed_bytes / sum(len(entry.data) for entry in entries)] * weight
+        return sum(ratios) / len(ratios) if ratios else 1
 
     def _open_logs(self, partitions: Sequence[int], until: int) -> RestoredLogs:
         """Return the logs to append to. If nothing has been restored yet, delete the directory's replicas first.

@@ -23,6 +23,7 @@ from rewind_cluster.records import RecordKind, iterate_body
 
 FILES_AHEAD = 8  # Files are opened in parallel, because a chain has thousands and S3 takes long for each.
 RANGES_AHEAD = 3  # This many ranges of up to 8 MiB are fetched while entries are applied.
+SAMPLED_BLOCKS = 64  # Each has about 1 MiB at most, so compressing them takes a second or two.
 
 A = TypeVar("A")
 B = TypeVar("B")
@@ -88,6 +89,16 @@ class Source:
         """Yield a plan's entries of partition 0 after `end`, without opening the files that have none."""
         for _, _, entries in self.read(plan._replace(files=plan.control_files), {CONTROL: end}, until):
             yield from (entry for entry in entries if entry.index > end.index and entry.timestamp <= until)
+
+    def sample(self, plan: Plan, ends: Mapping[int, LogEnd], until: int) -> Iterator[tuple[list[Entry], int]]:
+        """Yield the entries of the blocks at evenly spaced bytes of a plan, each with the number of those bytes."""
+        spacing = max(1, plan.entry_bytes // SAMPLED_BLOCKS)
+        passed_bytes = spacing // 2
+        for file in self._map(self._open_again, plan.files, FILES_AHEAD):
+            for block in _needed_blocks(file, ends, until):
+                weight, passed_bytes = divmod(passed_bytes + block.entry_bytes, spacing)
+                if weight:
+                    yield from ((entries, weight) for _, entries in file.read_blocks([block]))
 
     def deletions(self, after: int) -> Iterator[tuple[Entry, Deletion]]:
         """Yield the deletions and erasures in streams that are stamped after a timestamp, each with its entry."""

@@ -14,10 +14,11 @@ from rewind_cluster.backups.errors import NewerFormatError, RepositoryError, Wro
 from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.backups.reader import BackupFile
 from rewind_cluster.backups.writer import ChainWriter
-from rewind_cluster.control_records import ContextDeletion, FeatureLevelChange
+from rewind_cluster.control_records import ContextDeletion, FeatureLevelChange, SettingChange
 from rewind_cluster.feature_levels import V0_7, V0_8
 from rewind_cluster.util.formatting import shown_time
 from rewind_node.exits import ForeignClusterError, UsageError
+from rewind_node.storage.base.compression import is_compressed, plain_size
 from rewind_node.storage.base.errors import StorageFullError
 from rewind_node.storage.base.layout import COMPACT_ROWS, POSITIONS
 from rewind_node.storage.engine.memory_engine import MemoryEngine
@@ -375,6 +376,53 @@ def test_too_little_disk_space_is_found_before_and_during_the_copy(history, engi
     assert finished_restore(Store(engine)) is None
     run(lambda: 1 << 30)
     history.assert_restored(Store(engine), until_us)
+
+
+def compressed_forms(engine):
+    """Return whether each entry of partition 1 with padded events is compressed."""
+    values = (value for _, value in engine.scan("log:1", b"", b"\xff", stored=True))
+    return [is_compressed(value) for value in values if plain_size(value) > 800]
+
+
+def test_a_restore_compresses_all_history_and_needs_less_room_if_the_setting_is_on_at_its_time(history, engine):
+    history.padding = bytes(800)
+    history.change(FeatureLevelChange(V0_8))
+    history.grow(60)
+    history.change(SettingChange("compression", "zstd"))
+    on_us = history.now_us
+    history.change(SettingChange("compression", "off"))
+    history.back_up(history.new_chain())
+    plain_bytes = sum(len(entry.data) for log in history.logs for entry in log)
+
+    def run(share, until_us):
+        Restorer(Store(engine), history.repository, RestoreOptions(), None, lambda: int(share * plain_bytes)).restore(
+            until_us
+        )
+
+    for share, until_us in (0.5, None), (0.1, on_us):
+        with pytest.raises(StorageFullError):
+            run(share, until_us)
+    run(0.5, on_us)
+
+    history.assert_restored(Store(engine), on_us)
+    assert set(compressed_forms(engine)) == {True}
+
+
+def test_a_standby_follows_the_setting_of_compression_also_after_its_restart(history, engine):
+    history.padding, chain = bytes(800), history.new_chain()
+    history.change(FeatureLevelChange(V0_8))
+
+    for step in ("start", "zstd", "", "start", "off", "start"):
+        if step in ("zstd", "off"):
+            history.change(SettingChange("compression", step))
+        history.append(1)
+        history.back_up(chain)
+        if step == "start":
+            engine.compression.is_on = False
+            standby = Restorer(Store(engine), history.repository, RestoreOptions(follow=True))
+        standby.advance()
+
+    assert compressed_forms(engine) == [False, True, True, True, False, False]
 
 
 # Damage.

@@ -3,7 +3,6 @@
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -11,6 +10,7 @@ from pathlib import Path
 from histories.logs import StoredLog
 from histories.replicas import final_log
 from histories.uncompacted import UncompactedLogs
+from node_storage.searching import searchable_bytes
 
 from chaos.deletions.calls import ID_PREFIX, RETENTIONS, DeletionCalls, secrets_in
 from chaos.deletions.checker import NOT_GONE, DeletionChecker, Problem
@@ -69,8 +69,7 @@ class DeletionEnding:
         for node in cluster.members:
             for folder, _, names in os.walk(node.disk.path):  # Unlike `rglob`, it skips a folder that has vanished.
                 for path in (Path(folder, name) for name in names):
-                    with suppress(FileNotFoundError):  # A defragmentation renames and deletes files.
-                        self._secrets[path] = secrets_in(path.read_bytes())
+                    self._secrets[path] = secrets_in(searchable_bytes(path))
 
     def check(
         self, stored: Mapping[str, StoredData], logs: Sequence[StoredLog], calls: DeletionCalls

@@ -1,0 +1,87 @@
+"""The search of a node's files for a text, which shows whether erased data is gone: one JSON object per line.
+
+    {"kind": "match", "file", "offset", "compressed"}
+    {"kind": "searched", "files", "bytes", "frames", "matches"}
+
+It reads the files as bytes and not through LMDB, so it also covers free pages, the unused parts of pages, old records
+of the journal, and an unfinished defragmentation. It opens every zstd frame in them. The `offset` of a compressed match
+is that of its frame. The last line has the totals.
+"""
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from rewind_node.storage.base.compression import FRAME_STARTS, PLAIN_BYTES_MAX, open_frame
+from rewind_node.storage.base.errors import StorageFailedError
+from rewind_node.storage.data_directory import SHARD
+from rewind_node.storage.engine.journal import JOURNAL_BYTES, JOURNAL_FILE, without_tags
+
+CHUNK_BYTES = 4 * JOURNAL_BYTES  # A journal is one chunk, so that none of its records is cut.
+OVERLAP_BYTES = PLAIN_BYTES_MAX  # No frame is longer.
+TEXT_BYTES_MAX = 1024  # Large entries are stored in pieces of 4 KiB, which would often cut a longer text.
+_FRAME_START = re.compile(b"|".join(map(re.escape, FRAME_STARTS)))
+
+
+class Content(NamedTuple):
+    """A frame's content, or a chunk of a file. What follows a chunk's first `size` bytes begins the next one too."""
+
+    offset: int
+    data: bytes
+    size: int
+    is_compressed: bool
+
+
+def contents(file: Path) -> Iterator[Content]:
+    """Yield all that a file holds: its own bytes, and those in its frames."""
+    with file.open("rb") as opened:
+        offset = 0
+        while chunk := opened.read(CHUNK_BYTES + OVERLAP_BYTES):
+            chunk = without_tags(chunk) if file.name == JOURNAL_FILE else chunk
+            yield Content(offset, chunk, min(len(chunk), CHUNK_BYTES), is_compressed=False)
+            for start in (found.start() for found in _FRAME_START.finditer(chunk)):
+                if start < CHUNK_BYTES and (plain := open_frame(memoryview(chunk)[start : start + OVERLAP_BYTES])):
+                    yield Content(offset + start, plain, len(plain), is_compressed=True)
+            offset = opened.seek(offset + CHUNK_BYTES)
+
+
+def search(path: Path, text: bytes, write: Callable[[str], object]) -> None:
+    """Pass the lines for the data directory `path` to `write`. Raises `StorageFailedError` if a file is unreadable."""
+    totals = dict.fromkeys(("files", "bytes", "frames", "matches"), 0)
+    for file, (offset, data, size, is_compressed) in _contents_of_node(path):
+        totals["frames"] += is_compressed
+        if not is_compressed:
+            totals["files"] += not offset
+            totals["bytes"] += size
+        at = -len(text)
+        while 0 <= (at := data.find(text, at + len(text))) < size:
+            totals["matches"] += 1
+            place = {"file": str(file), "offset": offset if is_compressed else offset + at}
+            write(json.dumps({"kind": "match", **place, "compressed": is_compressed}) + "\n")
+    write(json.dumps({"kind": "searched", **totals}) + "\n")
+
+
+def _contents_of_node(path: Path) -> Iterator[tuple[Path, Content]]:
+    try:
+        if not (path / SHARD).is_dir():
+            raise StorageFailedError(f"{path} holds no data of a node; name the directory given as its data directory")
+        for each in sorted(path.iterdir()):
+            if each.name.startswith(SHARD):
+                yield from _contents_below(each)
+    except OSError as error:
+        raise StorageFailedError(
+            f"the search is incomplete, because {error.filename or path} cannot be read: {error.strerror}; "
+            "run it as the node's user, and check the disk"
+        ) from error
+
+
+def _contents_below(path: Path) -> Iterator[tuple[Path, Content]]:
+    with suppress(FileNotFoundError):  # A running node has finished a defragmentation.
+        if path.is_file():
+            yield from ((path, content) for content in contents(path))
+        elif path.is_dir() and path.name != "lost+found":  # `shard-0` may be a mount point.
+            for each in sorted(path.iterdir()):
+                yield from _contents_below(each)

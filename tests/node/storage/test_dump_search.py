@@ -1,0 +1,79 @@
+"""`rewind-node dump --search`."""
+
+import errno
+import json
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+from real_nodes.keyed_cluster import command
+
+from rewind_node.cli import execute
+from rewind_node.storage.base.layout import NODE
+from rewind_node.storage.data_directory import DataDirectory
+from rewind_node.tools.dump import search
+
+WORD = "Dornröschen"
+BODY = Random(1).randbytes(700).hex().encode() + WORD.encode()  # Its frame crosses a sector of the journal.
+
+
+@pytest.fixture
+def directory(tmp_path):
+    with closing(DataDirectory.open(tmp_path / "data")) as opened:
+        opened.store.create_partition(1)
+        opened.store.set_compression(is_on=True)
+        yield opened
+
+
+def matches(path):
+    result = command("dump", path, "--search", WORD, program=execute)
+    *lines, totals = map(json.loads, result.out.splitlines())
+    assert (result.code, totals["kind"], totals["matches"]) == (0, "searched", len(lines))
+    return [(Path(line["file"]).name, line["compressed"]) for line in lines]
+
+
+def test_a_compressed_text_is_found_in_the_journal_and_in_free_pages_until_a_defragmentation(directory, log):
+    store = directory.store
+    store.append_entries(1, [log.entry(BODY)])
+    store.commit()
+    assert matches(directory.path) == [("journal", True)]
+
+    store.engine.commit_without_journal()
+    store.truncate(1, 1)
+    store.engine.commit_without_journal()
+    assert set(matches(directory.path)) == {("data.mdb", True), ("journal", True)}
+
+    run = store.engine.defragment()
+    while not run.work():
+        pass
+    run.switch(NODE, [])
+    assert matches(directory.path) == []
+
+
+@pytest.mark.parametrize("before_end", [3, 0, 300])
+def test_a_match_at_the_end_of_a_chunk_counts_once_also_behind_a_link(directory, tmp_path, monkeypatch, before_end):
+    monkeypatch.setattr(search, "CHUNK_BYTES", 4096)
+    ((_, frame),) = directory.engine.compression.encode("log:1", [(b"", BODY)])
+    (tmp_path / "shard-0.defrag").mkdir()
+    (tmp_path / "volume").mkdir()
+    (tmp_path / "shard-0").symlink_to("volume")
+    (tmp_path / "shard-0" / "plain").write_bytes(bytes(4096 - before_end) + WORD.encode())
+    (tmp_path / "shard-0.defrag" / "framed").write_bytes(bytes(4096 - before_end) + frame + frame[:99])
+
+    assert matches(tmp_path) == [("plain", False), ("framed", True)]
+
+
+def test_a_search_that_could_miss_something_fails(directory, tmp_path, monkeypatch):
+    def refusal(path, text):
+        result = command("dump", path, "--search", text, program=execute)
+        assert (bool(result.code), result.out) == (True, "")
+        return result.err
+
+    def unreadable(file):
+        raise OSError(errno.EIO, "Input/output error", file)
+
+    assert "holds no data of a node" in refusal(tmp_path, WORD)
+    assert all("1 to 1024 bytes" in refusal(directory.path, text) for text in ("", "x" * 1025))
+    monkeypatch.setattr(search, "contents", unreadable)
+    assert "data.mdb cannot be read" in refusal(directory.path, WORD)

@@ -19,7 +19,6 @@ import logging
 import socket
 import threading
 import weakref
-from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -59,7 +58,7 @@ class LoopEngine(OwnedEngine):
         super().__init__()
         self._pending = PendingCalls()
         self.in_flight_limit = InFlightLimit(self.core.routing)
-        self._capacity_waiters: deque[asyncio.Future[None]] = deque()
+        self._capacity_waiters: dict[int, list[asyncio.Future[None]]] = {}  # by `limited_context`
         self._drained: asyncio.Future[None] | None = None  # completed when no append is in flight
         self._is_forgotten = False  # the store was garbage collected: stop once no write is in flight
         self._is_scheduled = False
@@ -192,7 +191,7 @@ class LoopEngine(OwnedEngine):
             async with time_limit(append.timeout_us):
                 while not self.in_flight_limit.enter(append):
                     waiter = self._loop.create_future()
-                    self._capacity_waiters.append(waiter)
+                    self._capacity_waiters.setdefault(self.in_flight_limit.limited_context(append), []).append(waiter)
                     await waiter
                     self.check_open()
         except TimeoutError:
@@ -411,11 +410,14 @@ class LoopEngine(OwnedEngine):
                 self._wake_capacity_waiters()
 
     def _wake_capacity_waiters(self) -> None:
-        # Wake all of them: each checks again, and waits again if it is not admitted.
-        for waiter in self._capacity_waiters:
-            if not waiter.done():
-                waiter.set_result(None)
-        self._capacity_waiters.clear()
+        # Each checks again, and waits again if it is not admitted. Thousands may wait for one context's rate, and
+        # waking those in vain would slow down every append of the other contexts.
+        for context in list(self._capacity_waiters):
+            if context and not self._closed_reason and self.in_flight_limit.is_share_full(context):
+                continue
+            for waiter in self._capacity_waiters.pop(context):
+                if not waiter.done():
+                    waiter.set_result(None)
 
     def _opened(self, link: Link) -> None:
         self._links.add(link)

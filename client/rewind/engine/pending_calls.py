@@ -59,24 +59,26 @@ class InFlightLimit:
             or self._entered_bytes - self._released_bytes >= APPEND_BYTES_MAX
         ):
             return False
-        if self._routing.rate_limited and self._may_be_held(append) and not self._enter_share(append):
-            return False
+        if self._routing.rate_limited and (context := self.limited_context(append)):
+            if self.is_share_full(context):
+                return False
+            self._shares[context].appends.add(append)
+            self._shares[context].entered_bytes += append.size
         self._entered += 1
         self._entered_bytes += append.size
         return True
 
-    def _may_be_held(self, append: Append) -> bool:
-        return append.origin.context in self._routing.rate_limited and not append.is_exempt_from_limits
+    def limited_context(self, append: Append) -> int:
+        """Return the context for whose rate an append may have to wait, or 0."""
+        context = append.origin.context
+        return context if context in self._routing.rate_limited and not append.is_exempt_from_limits else 0
 
-    def _enter_share(self, append: Append) -> bool:
-        share = self._shares[append.origin.context]
+    def is_share_full(self, context: int) -> bool:
+        """Return whether a context with a rate limit takes as much room as it leaves free."""
+        share = self._shares[context]
         free = APPENDS_MAX - (self._entered - self._released)
         free_bytes = APPEND_BYTES_MAX - (self._entered_bytes - self._released_bytes)
-        if len(share.appends) >= free or share.entered_bytes - share.released_bytes >= free_bytes:
-            return False
-        share.appends.add(append)
-        share.entered_bytes += append.size
-        return True
+        return len(share.appends) >= free or share.entered_bytes - share.released_bytes >= free_bytes
 
     def release(self, completed: Iterable[Call]) -> bool:
         """Subtract the appends among the completed calls, and return whether there were any."""
@@ -93,7 +95,7 @@ class InFlightLimit:
     def overloaded(self, append: Append) -> Overloaded:
         """Return the error for an append that was not admitted in time."""
         appends, size = self._entered - self._released, self._entered_bytes - self._released_bytes
-        limit = "the limit for a context with a rate limit" if self._may_be_held(append) else "the limit"
+        limit = "the limit for a context with a rate limit" if self.limited_context(append) else "the limit"
         return Overloaded(
             f"{append.describe()}: {appends} appends of {size} bytes are in flight in this store, which is "
             f"{limit}; nothing was written: try again, more slowly"

@@ -12,11 +12,13 @@ from client_lab.threads import submit_with_callback
 
 import rewind
 from rewind import ANY, NO_STREAM, NewEvent
+from rewind.cli import program
 from rewind.core.appends.append import Append
 from rewind.core.pool.routing import Routing
 from rewind.engine.pending_calls import InFlightLimit
 from rewind.tokens import Origin
 from rewind_cluster.columns import Events
+from rewind_node.testing import MemoryCluster
 
 
 class Blocking:
@@ -379,6 +381,36 @@ def test_a_context_with_a_rate_limit_leaves_half_of_the_in_flight_limit_to_other
     assert sum(map(room.enter, other)) == 4
     assert room.release([held[0], *other[:4]])
     assert sum(map(room.enter, held[4:])) == 1
+
+
+def test_an_append_wakes_no_task_that_waits_for_another_contexts_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rewind.engine.pending_calls.APPENDS_MAX", 4)
+    enter, attempts = InFlightLimit.enter, []
+    monkeypatch.setattr(InFlightLimit, "enter", lambda room, append: attempts.append(append) or enter(room, append))
+
+    async def run(url: str) -> None:
+        async with rewind.connect_async(url, timeout=600) as store:
+            team = await store.with_context("team")
+            await team.append("s", NewEvent("T", b""))
+            waiting = asyncio.gather(*[team.append("s", NewEvent("T", b"")) for _ in range(20)])
+            await asyncio.sleep(0)
+            attempts.clear()
+
+            for _ in range(3):
+                await store.append("s", NewEvent("T", b""))
+            count = len(attempts)
+
+            await asyncio.to_thread(operate, "limit team --rate none")
+            assert [result.version for result in await waiting] == list(range(2, 22))
+            assert count == 3
+
+    def operate(words: str) -> None:
+        assert program.run(["--servers", memory.url, "context", *words.split()]) == 0
+
+    with MemoryCluster(partitions=1) as memory:
+        operate("create team")
+        operate("limit team --rate 1B")
+        asyncio.run(run(memory.url))
 
 
 def test_a_forked_child_is_told_to_connect_again(server: Any) -> None:

@@ -7,9 +7,10 @@ from rewind_cluster.errors import DamagedError
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.indexes import context_sizes
 from rewind_node.partition.indexes.context_sizes import ContextSizes
+from rewind_node.partition.repair import Repair
 from rewind_node.storage.base import layout
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import ReplicaState, Store
 
 ENTRIES = [Entry.build(RECORDS, 1, index, index, NO_DIGEST, context=1 + index % 2) for index in range(1, 7)]
 SIZE = len(ENTRIES[0].data)
@@ -77,6 +78,19 @@ def test_a_lost_row_starts_a_recount(context):
     store.engine.delete(layout.SIZES, [layout.CONTEXT_KEY.pack(1, context)])
 
     assert counted(ContextSizes(1, store, 6)) == ALL
+
+
+def test_a_crash_during_a_repair_that_has_fetched_compacted_entries_starts_a_recount():
+    store = checkpointed()
+    store.put_replica_state(1, ReplicaState(7, 1, 0, 6, b"members", 0, b"former", 0))
+    store.engine.put(layout.log_table(1), [(layout.U64.pack(1), b"no entry")])
+    repair = Repair(store, 1, "corrupt")
+    while repair.wanted is None:
+        repair.work()
+
+    repair.received(1, [ENTRIES[3].as_gap(1, NO_DIGEST, 50).data], 50)
+
+    assert counted(ContextSizes(1, store, 6)) == {1: SIZE, 2: SIZE}
 
 
 def test_a_corrupt_entry_is_not_counted():

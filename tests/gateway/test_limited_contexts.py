@@ -1,7 +1,7 @@
 """Contexts with limits, beside others in one gateway."""
 
 import json
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 
 from gateways.running import JSON, Caller, new
 from real_nodes.cluster import eventually
@@ -13,6 +13,19 @@ BODY = json.dumps({"stream": "s", "any_version": True, "events": [new()]}).encod
 
 def limit(memory, context, *words):
     assert program.run(["--servers", memory.url, "context", "limit", context, *words]) == 0
+
+
+@contextmanager
+def two_held_appends(memory, context, caller):
+    metrics = memory._node.state.metrics
+    assert caller.append("s").status == 200
+
+    with ExitStack() as stack:
+        stack.callback(limit, memory, context, "--rate", "none")
+        for count in range(metrics.append_requests, metrics.append_requests + 2):
+            stack.enter_context(closing(caller.send("POST", "/v1/append", BODY, JSON)))
+            eventually(lambda count=count: metrics.append_requests > count, "the append is held")
+        yield
 
 
 def facts(answer):
@@ -37,16 +50,21 @@ def test_an_append_is_not_held_for_longer_than_its_caller_waits(memory, context,
     assert facts(answer) == (503, "Overloaded", context, "rate")
 
 
+def test_an_append_behind_more_patient_ones_ends_within_a_fraction_of_a_second(memory, context, make_caller):
+    limit(memory, context, "--rate", "1B")
+    caller = make_caller(timeout=3000)
+
+    with two_held_appends(memory, context, caller):
+        answer = caller.request("POST", "/v1/append", BODY, JSON | {"Prefer": "wait=0.095"})
+
+    assert answer.json["retriable"]
+    assert "not taken within 0.095 s" in answer.json["detail"]
+
+
 def test_held_appends_leave_room_for_other_contexts_and_for_reads(memory, context, make_caller):
     limit(memory, context, "--rate", "1B")
-    caller, metrics = make_caller(requests=4, timeout=3000), memory._node.state.metrics
-    assert caller.append("s").status == 200
+    caller = make_caller(requests=4, timeout=3000)
 
-    with ExitStack() as stack:
-        stack.callback(limit, memory, context, "--rate", "none")
-        for count in range(metrics.append_requests, metrics.append_requests + 2):
-            stack.enter_context(closing(caller.send("POST", "/v1/append", BODY, JSON)))
-            eventually(lambda count=count: metrics.append_requests > count, "the append is held")
-
+    with two_held_appends(memory, context, caller):
         assert facts(caller.append("s")) == (503, "Overloaded", context, "rate")
         assert Caller(caller.url).append("s").status == caller.get("/v1/version", stream="s").status == 200

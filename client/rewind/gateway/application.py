@@ -32,8 +32,9 @@ from rewind_cluster.access.keys import is_key
 from rewind_cluster.names import shown
 
 JSON = "application/json"
-PREFERRED_WAIT = re.compile(r'(?:^|,)\s*wait\s*=\s*"?(\d{1,9})\b', re.ASCII | re.IGNORECASE)  # RFC 7240, 4.3
-WAIT_MIN_S = 0.5  # Nodes hold no append with so short a timeout.
+# This is RFC 7240, 4.3, and also takes milliseconds as a fraction.
+PREFERRED_WAIT = re.compile(r'(?:^|,)\s*wait\s*=\s*"?(\d{1,9}\b(?:\.\d{1,3})?)', re.ASCII | re.IGNORECASE)
+NO_WAIT_S = 0.5  # Nodes hold no append with so short a timeout.
 JSON_HEADERS = ((b"content-type", JSON.encode()), (b"cache-control", b"no-store"))
 OK = b'{"status":"ok"}'
 
@@ -153,7 +154,7 @@ class Application:
             return await route.answer(store, query, body)
         # A caller that gave up while its append is held could not know the outcome.
         if wait := PREFERRED_WAIT.search(",".join(request.headers.getlist("prefer"))):
-            query.timeout_s = min(max(int(wait[1]), WAIT_MIN_S), self._target.timeout_us / 1e6)
+            query.timeout_s = min(float(wait[1]) or NO_WAIT_S, self._target.timeout_us / 1e6)
         context = query.text("context", self._target.context)
         with self._requests.hold(context, 1), self._bodies.hold(context, len(body)):
             return await route.answer(store, query, body)

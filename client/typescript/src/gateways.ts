@@ -103,8 +103,9 @@ export class Exchange {
   /** Sends the request, returns the JSON of its response, and closes the exchange. */
   async json<T>(milliseconds: number): Promise<T> {
     try {
-      // A context's rate limit must not hold an append for longer than this call waits.
-      const sent = this.send("application/json", { prefer: `wait=${Math.floor(milliseconds / 1000)}` });
+      // A context's rate limit must let an append go while its answer can still arrive here in time.
+      const seconds = (milliseconds * (1 - TRY_SHARE_MIN)) / 1000;
+      const sent = this.send("application/json", { prefer: `wait=${seconds.toFixed(3)}` });
       // Under Jest, `response.json()` gives objects of another realm, which `toStrictEqual` rejects.
       const parsed = sent.then(async (response) => JSON.parse(await response.text()));
       return await this.within(milliseconds, parsed);

@@ -43,11 +43,11 @@ test("a context's limit is named, is not tried again, and may hold an append onl
     problem(response, 503, "Overloaded", { context: "team", limit: "rate" });
   });
 
-  const appended = connect({ urls, timeout: 60_000 }).append("s", [event()], { expected: 0 });
+  const appended = connect({ urls: [urls, `${urls}/b`], timeout: 60_000 }).append("s", [event()], { expected: 0 });
 
   await assert.rejects(appended, { code: "Overloaded", context: "team", limit: "rate" });
   assert.equal(waits.length, 1);
-  assert.ok(waits[0] <= 60);
+  assert.ok(waits[0] < 30); // With two gateways, a try has half of the time.
 });
 
 test("an unknown code has the base class", async (t) => {

@@ -16,10 +16,12 @@ from rewind_cluster.deletion.erasure import ERASED_REASON
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.group_records import unpack_operation
 from rewind_cluster.protocol.client_messages import Code, Failed
+from rewind_cluster.protocol.group_messages import ResetGroup
 from rewind_cluster.protocol.ranges import ReadAll
 from rewind_cluster.records import RecordKind, iterate_body
 from rewind_node.formation.preparation import prepare_recovery
 from rewind_node.health.readiness import reasons_not_ready
+from rewind_node.partition.applied import group_table
 from rewind_node.partition.deletion import entry_compaction
 from rewind_node.partition.groups.group_pruning import GroupPruner
 from rewind_node.partition.reads import stream_reader
@@ -105,6 +107,33 @@ def test_a_full_context_is_still_full_after_a_split(make_cluster):
     cluster = site.restored(2).cluster
 
     cluster.until(lambda: all(host.state.limiter.is_full(DEFAULT) for host in cluster.hosts))
+
+
+def test_a_child_with_a_group_that_its_parent_refused_says_so_and_compacts_at_its_next_deletion(
+    make_cluster, monkeypatch
+):
+    monkeypatch.setattr(group_table, "GROUPS_MAX", 1)
+    site = Site.create(make_cluster, seed=7, partitions=1)
+    site.ask(1, ResetGroup, ORDERED, "first", 0)
+    refusal, _ = site.client.ask(site.cluster.hosts[0], ResetGroup, 1, DEFAULT, "second", 0, site.client.deadline_us)
+    site.back_up(chain := site.new_chain())
+    while not site.first_versions:
+        site.append(DEFAULT)
+        site.delete(DEFAULT)
+    site.back_up(chain)
+    site.cluster.until(lambda: (row := site.index(1).snapshots.row).last > row.last_deletion)
+    site.back_up(chain)
+
+    split = site.restored(2)
+
+    assert refusal.code == Code.TOO_LARGE
+    assert [split.index(child).groups.names(DEFAULT) for child in (1, 2)] == [[], ["second"]]
+    assert "differs from the snapshot" in split.index(2).snapshots.problem
+    while not any(split.cluster.partition_of(stream) == 2 for _, stream in split.first_versions):
+        split.append(DEFAULT)
+        split.delete(DEFAULT)
+    split.cluster.until(lambda: not split.index(2).snapshots.problem)
+    split.await_compaction()
 
 
 def logged_reasons(site, split):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from stores.large.events import HISTORY, content, events_file, stream_name
-from stores.large.subjects import Rewind
+from stores.large.subjects import Compressed
 
 import rewind
 from rewind_node.tools.local.demo import free_port_base
@@ -75,7 +75,7 @@ def test_growth_is_measured_at_two_sizes(tmp_path: Path) -> None:
 
 
 def test_a_cluster_that_was_filled_in_bulk_serves_its_events_and_takes_more(tmp_path: Path) -> None:
-    subject, stream = Rewind(free_port_base(3), 0), stream_name(7, "orders")
+    subject, stream = Compressed(free_port_base(3), 0), stream_name(7, "orders")
 
     subject.fill(tmp_path, events_file(tmp_path, 40, "orders"))
 

@@ -99,6 +99,7 @@ def _bootstrap(directory: Path, port_base: int, compression: str) -> list[Path]:
             words = "--servers", cluster.servers, "settings", "compression", compression
             subprocess.run([sys.executable, "-P", "-m", "rewind", *words], check=True, stdout=subprocess.DEVNULL)
         time.sleep(SETTLE_S)
+        cluster.wait_ready()
         for node in cluster.nodes:  # A clean stop would hand over leaderships, and leave different logs.
             assert node.process is not None
             node.process.kill()

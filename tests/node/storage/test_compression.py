@@ -1,6 +1,8 @@
 """Compressed rows, on both engines."""
 
 import hashlib
+import subprocess
+import sys
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -30,6 +32,18 @@ FRAME_OF_TEXT = bytes.fromhex(
     "28b52ffd205a9d0100b07b223752756d70656c7374696c74736b696e3031547d"
     "0afcf90df64f77993e3e4530e495f7051f5279e1b52ee23ac0cc690dffff"
 )
+PURE_COPY = """
+import pathlib, sys
+sys.modules["rewind_cluster.fast._fast"] = None
+from rewind_cluster.entry import Entry
+from rewind_node.storage.data_directory import DataDirectory
+store = DataDirectory.open(pathlib.Path(sys.argv[1])).store
+store.set_compression(is_on=True)
+entries = list(map(Entry.decode, store.scan_entries(1, 1, 3)))
+store.truncate(1, 1)
+store.append_entries(1, entries[:2])
+store.commit()
+"""
 
 
 @pytest.fixture
@@ -111,6 +125,20 @@ def test_data_that_looks_like_a_compressed_row_comes_back_unchanged(store, log, 
 
     assert_has(store, entries)
     assert store.engine.get(NODE, b"key") == FRAME_OF_TEXT
+
+
+@pytest.mark.slow
+def test_pure_python_reads_the_rows_and_writes_the_same_ones(tmp_path, log):
+    with opened(tmp_path, is_on=True) as directory:
+        directory.store.append_entries(1, [log.entry(TEXT), log.entry(TEXT * 200)])
+        expected = stored_values(directory.engine)
+        directory.store.append_entries(1, [log.entry(TEXT)])
+        directory.store.commit()
+
+    subprocess.run([sys.executable, "-c", PURE_COPY, tmp_path], check=True)
+
+    with opened(tmp_path, is_on=False) as directory:
+        assert stored_values(directory.engine) == expected
 
 
 def test_a_row_that_gains_little_or_no_page_stays_plain():

@@ -35,7 +35,6 @@ from msgspec.structs import replace
 from rewind_cluster.deletion.records import erases_fields
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError, ProtocolError
-from rewind_node.partition.indexes.context_sizes import invalidate_sizes
 from rewind_node.storage.base.errors import NotCachedError
 from rewind_node.storage.base.layout import (
     ERASED_FIELDS,
@@ -397,7 +396,7 @@ class Repair:
             self._store.raise_format(LEVEL_5_RECORDS)
             self._raise_horizon(horizon)
             with suppress(DamagedError):  # A corrupt table keeps the replica from loading.
-                invalidate_sizes(self._store, self.partition)  # A crash may come before the indexes are dropped.
+                self._store.invalidate_sizes(self.partition)  # A crash may come before the indexes are dropped.
         major_faults = self._store.engine.cache.pages.major_faults
         faults_max = major_faults() + RESTORE_FAULTS_MAX
         for entry in entries:

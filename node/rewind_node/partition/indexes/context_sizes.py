@@ -25,11 +25,6 @@ SLICE_ENTRIES, SLICE_BYTES = 256, 256 * 1024  # Verifying this much takes about 
 _SUMMARY = Struct(">QQQQ")
 
 
-def invalidate_sizes(store: Store, partition: int) -> None:
-    """Make a replica count afresh when it is next loaded."""
-    store.engine.delete(layout.SIZES, [layout.CONTEXT_KEY.pack(partition, 0)])
-
-
 class ContextSizes:
     """One replica's count. Applying an entry of a context adds its size to both `bytes` and `recent`."""
 

@@ -536,6 +536,10 @@ class Store:
 
     # Repair and removal, in slices
 
+    def invalidate_sizes(self, partition: int) -> None:
+        """Make a replica count the bytes of its contexts afresh when it is next loaded."""
+        self.engine.delete(layout.SIZES, [layout.CONTEXT_KEY.pack(partition, 0)])
+
     def drop_indexes(self, partition: int, count_max: int) -> bool:
         """Delete up to `count_max` index rows of a partition and return whether all are gone.
 

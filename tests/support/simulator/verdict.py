@@ -109,6 +109,7 @@ class Verdict:
         self._see_consumers()
         self._workload.audit()
         world.run_while(lambda: self._workload.busy, world.now_us + CALLS_END_US)
+        self._scrub_unread_damage()
         self._see_catching_up()  # again: replicas that the audit found damaged are being repaired
         if plan.shape.profile != deletions.PROFILE:
             self._see_terms()
@@ -125,6 +126,16 @@ class Verdict:
         self.findings += check_usage(world, self._workload.records)
         if self._world.gone_checker.problem:
             self._found(NOT_GONE, self._world.gone_checker.problem)
+
+    def _scrub_unread_damage(self) -> None:
+        """Start the scrub early if all logs of a partition have unread corruption, so that `logs` has one to check."""
+        world = self._world
+        for partition in range(self._plan.shape.partitions + 1):
+            hosts = [host for host in world.hosts if world.replica(host, partition)]
+            if hosts and all(partition in _corrupt_logs(host) for host in hosts):
+                for host in hosts:
+                    host.node.scrub.due_us = 0
+                world.run_while(lambda: any(map(_corrupt_logs, world.hosts)), world.now_us + CATCHES_UP_US)
 
     def _has_incomplete_replica(self) -> bool:
         nodes = (host.node for host in self._world.hosts if host.node is not None)
@@ -379,7 +390,7 @@ class Verdict:
         """
         logs = []
         for host in self._world.hosts:
-            hidden = {partition_of(flip) for flip in host.engine.damaged_rows() if flip.table.startswith(LOG_PREFIX)}
+            hidden = _corrupt_logs(host)
             for partition, replica in sorted(host.node.state.replicas.items() if host.node is not None else ()):
                 if partition not in hidden:
                     originals = self._world.uncompacted.of(partition).originals
@@ -393,6 +404,10 @@ class Verdict:
                         }
                     logs.append(log)
         return logs
+
+
+def _corrupt_logs(host: Host) -> set[int]:
+    return {partition_of(flip) for flip in host.engine.damaged_rows() if flip.table.startswith(LOG_PREFIX)}
 
 
 def _is_lost(host: Host, partition: int) -> bool:

@@ -23,7 +23,7 @@ from simulator.run import Outcome, run
 from rewind.backup.source import Source
 from rewind.calls.deleting import StreamDeletion
 from rewind.core.base import expiry
-from rewind.core.receiving.fanout import SharedFeed
+from rewind.core.receiving.cursors import VersionCursor
 from rewind_node.core.handlers.subscriptions import Subscriptions
 from rewind_node.core.retention import RetentionEnforcer
 from rewind_node.partition.appends.append_validation import AppendValidator
@@ -257,10 +257,10 @@ RESUMING_MUTATIONS = {
     "a version beyond the end is awaited": (
         findings.SUBSCRIPTION_MISSES,
         Change(
-            SharedFeed._accept_chunk,
+            VersionCursor.accept,
             """
-            - if chunk.expired and chunk.version < subscriber.version:
-            + if chunk.version < subscriber.version and (chunk := StreamChunk([], chunk.position, False)).more:
+            - if chunk.expired and chunk.version < self._version:
+            + if chunk.version < self._version and (chunk := StreamChunk([], chunk.position, False)).more:
             """,
         ),
     ),

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from rewind import has_reached
 from rewind.core.base.retrying import WARN_AFTER_US
 from rewind.core.feed import NOW
-from rewind.core.receiving import fanout
+from rewind.core.receiving import cursors, fanout
 from rewind.core.receiving.stream_start import StreamStartPosition
 from rewind.core.subscriptions import IDLE_CHECK_US
 from rewind.errors import Closed, ContextNotFound, InvalidArgument, Overloaded, TooLarge
@@ -116,7 +116,7 @@ def test_a_subscriber_that_starts_ahead_of_its_shared_feed_gets_only_later_event
 
 def test_a_slow_subscriber_holds_one_window_and_slows_nobody(crowded: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fanout, "WINDOWS_BYTES", 0)
-    monkeypatch.setattr(fanout, "RANGE_EVENTS_MAX", 4)
+    monkeypatch.setattr(cursors, "RANGE_EVENTS_MAX", 4)
     slow, fast = crowded.subscribe(eager=False), crowded.subscribe()
 
     for _ in range(40):
@@ -203,7 +203,7 @@ def test_a_stream_is_followed_from_any_version(lab: Any, after: Any, expected: l
 def test_a_replica_that_lacks_an_expiry_delivers_nothing_below_the_first_checkpoint(
     one: Any, monkeypatch: pytest.MonkeyPatch, chunk_events: int
 ) -> None:
-    monkeypatch.setattr(fanout, "CHUNK_EVENTS_MAX", chunk_events)
+    monkeypatch.setattr(cursors, "CHUNK_EVENTS_MAX", chunk_events)
     for _ in range(3):
         add(one)
     one.core.routing.expiring = {one.calls.origin.context}
@@ -352,8 +352,10 @@ def test_checkpoints_cover_exactly_what_was_returned_whatever_happens(
 ) -> None:
     chance = random.Random(seed)
     small = {"WINDOWS_BYTES": 0, "WINDOW_BYTES_MIN": 1500, "HISTORY_BYTES": 3000, "NEAR_EVENTS": 5}
-    for name, value in (small | {"RANGE_EVENTS_MAX": 4, "CHUNK_EVENTS_MAX": 2}).items():
+    for name, value in small.items():
         monkeypatch.setattr(fanout, name, value)
+    monkeypatch.setattr(cursors, "RANGE_EVENTS_MAX", 4)
+    monkeypatch.setattr(cursors, "CHUNK_EVENTS_MAX", 2)
     lab = make_lab(partitions=2).connect()
     lab.core.subscriptions.dedicated_max = seed
     log = lab.subscribe().events

@@ -5,7 +5,8 @@ from planted.plant import Change, Plant
 from rewind.core.base.rows import Cursor
 from rewind.core.copies.buffer import LeasedBuffer
 from rewind.core.feed import PartitionFeed, StartPosition
-from rewind.core.receiving.fanout import SharedFeed, Subscriber
+from rewind.core.receiving.cursors import first_cursor
+from rewind.core.receiving.fanout import SharedFeed
 from rewind.core.receiving.receive_buffer import ReceiveBuffer
 from rewind_node.core.handlers.subscriptions import Subscription, Subscriptions
 from rewind_node.partition.data_partition import DataPartition
@@ -236,10 +237,12 @@ PLANTS = (
         ALL,
         (
             Change(
-                Subscriber.__init__,
+                first_cursor,
                 """
-                - self.version = subscription.version
-                + self.version = self.start = 0
+                - return VersionCursor(subscription, partition)
+                + cursor = VersionCursor(subscription, partition)
+                + cursor._version = cursor._start = 0
+                + return cursor
                 """,
             ),
         ),

@@ -1,12 +1,12 @@
 """Fan-out: one feed from a node serves many subscriptions of a store, so that they cost the nodes no more than one.
 
-A feed is a cursor in one partition (`rewind.core.feed`). `Fanout` splits each of the application's subscriptions into a
-`Subscriber` for each partition. While a subscriber keeps up it is *attached* to the partition's `SharedFeed`, whose
+A feed pushes one partition's events (`rewind.core.feed`). `Fanout` splits each of the application's subscriptions into
+a `Subscriber` for each partition. While a subscriber keeps up it is *attached* to the partition's `SharedFeed`, whose
 index finds the subscribers that want an event; the others cost nothing. The shared feed never waits for a consumer, but
 each subscriber may have only so many bytes buffered, its *window*.
 
 A subscriber is *detached* at its start, and when its window is full. Once it has room it catches up (`_step`) from the
-feed's recent history or, from further back, by reads with its own filter. One that follows a stream reads by version.
+feed's recent history or, from further back, by the reads that its cursor makes (`rewind.core.receiving.cursors`).
 
 A subscriber gets no batch for events that it does not want, yet its checkpoint must advance past them. So while it is
 attached, its receive buffer (the queue that the application reads from) takes the position from `SharedFeed.published`.
@@ -14,32 +14,20 @@ Detaching sends the buffer an empty batch, which ends that. `published` rises on
 the empty ones, are in their receive buffers. So a checkpoint never passes an undelivered event.
 """
 
-import logging
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
-from itertools import dropwhile
 from operator import attrgetter
 from typing import Protocol
 
-from rewind.core.base.expiry import check_overtaken, stream_forgotten
-from rewind.core.base.request_types import (
-    FRESH,
-    ContextRange,
-    ReadConsistency,
-    StreamChunk,
-    get_position,
-    read_chunk,
-    read_range,
-)
+from rewind.core.base.request_types import FRESH, ReadConsistency, get_position
 from rewind.core.base.requests import Request
-from rewind.core.base.retrying import WARN_AFTER_US
 from rewind.core.base.rows import EventList, Filter, Rows
-from rewind.core.feed import MESSAGE_BYTES, NO_LEASE, Batch, StreamStart, SubscriptionState
-from rewind.core.reading.reads import CHUNK_EVENTS_MAX, RANGE_EVENTS_MAX, StreamRead
+from rewind.core.feed import MESSAGE_BYTES, NO_LEASE, Batch, SubscriptionState
 from rewind.core.reading.rereader import CopyLease
+from rewind.core.receiving.cursors import READ_TIMEOUT_US, batch_size, first_cursor
 from rewind.errors import DeadlineExceeded, EventsDeleted, ProtocolError, RewindError
 from rewind.events import Event
 from rewind.tokens import Origin
@@ -49,16 +37,12 @@ from rewind_cluster.deletion.erasure import COPY_AGE_MAX_US
 WINDOWS_BYTES = 32 * 1024 * 1024
 WINDOW_BYTES_MIN = 8 * 1024  # a subscriber's smallest window holds a dozen small events that arrive one by one
 HISTORY_BYTES = 128 * 1024  # a shared feed keeps as much history as a node sends in one message
-EVENT_BYTES = 100  # overhead charged per event, in addition to its data and metadata
 NEAR_EVENTS = 256  # a shared feed starts at most this far behind the head, which saves each subscriber a read
 # This many catch-up reads are in flight per shared feed. With 16 partitions they fill half of a node's send backlog.
 READS_MAX = 2
 READ_BYTES_MAX = 128 * 1024
-READ_TIMEOUT_US = WARN_AFTER_US
 
 Key = str | tuple[str, str | None]  # an index key: a stream, or a prefix and a type (None for all types)
-
-logger = logging.getLogger("rewind.client")
 
 
 class FeedHost(Protocol):
@@ -78,10 +62,6 @@ class FeedHost(Protocol):
 
     def warn(self, text: str, now_us: int) -> None:
         """Log a warning, unless one was logged lately."""
-
-
-def _size(events: Sequence[Event]) -> int:
-    return MESSAGE_BYTES + sum([EVENT_BYTES + len(event.data) + len(event.packed_metadata or b"") for event in events])
 
 
 class ReadBudget:
@@ -117,36 +97,21 @@ class SubscriberState(Enum):
 class Subscriber:
     """One partition of a subscription that a shared feed serves.
 
-    `start`: the position of the subscription's first checkpoint.
-    `through`: the position up to which everything was delivered. While the subscriber is attached, the shared
-    feed's position applies instead if that is higher.
-    `version`: in a subscription to one stream, the version of the last delivered event.
+    `cursor`: what was delivered to it, and how it reads the rest.
     `head`: the partition's newest position when the subscription began, None until that is known.
-
-    A subscription to one stream is usually given a version to start after, so it selects by version at first.
-    But versions can repeat: a stream whose events have all expired starts again at version 1. Two flags switch it to
-    positions, which never repeat:
-
-    - `has_reached_version`: the stream has had `version`, so all its events beyond `through` are wanted.
-    - `reads_by_position`: catch-up reads use positions too. It is set once the first flag is and a read reports expired
-      events. Other subscriptions, and those that resume from a checkpoint, have it from the start.
     """
 
     __slots__ = (
         "budget",
         "buffered_bytes",
-        "has_reached_version",
+        "cursor",
         "head",
         "is_first",
         "lease",
         "partition",
-        "reads_by_position",
         "shared",
-        "start",
         "state",
         "subscription",
-        "through",
-        "version",
     )
 
     def __init__(
@@ -156,11 +121,7 @@ class Subscriber:
         self.subscription = subscription
         self.partition = partition
         self.shared = shared
-        self.start = subscription.positions[partition]
-        self.through = 0 if subscription.start.selects_by_version else self.start
-        self.version = subscription.version
-        self.reads_by_position = not subscription.stream or subscription.start is StreamStart.CHECKPOINT
-        self.has_reached_version = self.reads_by_position or self.through > 0
+        self.cursor = first_cursor(subscription, partition)
         self.head = subscription.newest.get(partition)
         self.buffered_bytes = 0  # delivered, but not consumed yet
         self.state = SubscriberState.PAUSED
@@ -173,27 +134,6 @@ class Subscriber:
             return [self.subscription.stream]
         event_filter = self.subscription.event_filter
         return [(event_filter.prefix, kind) for kind in event_filter.types or (None,)]
-
-    def select(self, events: Sequence[Event]) -> list[Event]:
-        """Return the events that match its filter and were not delivered to it yet. Call it in log order."""
-        through, stream, prefix, types = (
-            self.through,
-            self.subscription.stream,
-            self.subscription.event_filter.prefix,
-            self.subscription.event_filter.types,
-        )
-        if stream:
-            own = [event for event in events if event.stream == stream and event.position > through]
-            if not self.has_reached_version:
-                own = list(dropwhile(lambda event: event.version < self.version, own))
-                self.has_reached_version = bool(own)
-                return own[1:] if own and own[0].version == self.version else own
-            return own
-        return [
-            event
-            for event in events
-            if event.stream.startswith(prefix) and event.position > through and (types is None or event.type in types)
-        ]
 
     def consumed(self, batch: Batch) -> None:
         """Free the window of a batch, and resume if the subscriber waited for that."""
@@ -246,7 +186,7 @@ class Index:
                     by_key.setdefault(key, []).append(event)
         matches: dict[Subscriber, tuple[list[Event], int]] = {}
         for key, found in by_key.items():
-            match = found, _size(found)
+            match = found, batch_size(found)
             for subscriber in self._subscribers[key]:
                 earlier = matches.setdefault(subscriber, match)
                 if earlier is not match:  # the subscriber wants several types, so it has several keys
@@ -342,10 +282,10 @@ class SharedFeed:
             subscriber.lease = batch.lease
             if subscriber.buffered_bytes >= self._fanout.window(subscriber):
                 self._detach(subscriber)
-            elif found[0].position > subscriber.through and found[0].version > subscriber.version:
+            elif subscriber.cursor.is_before(found[0]):
                 self._deliver_events(subscriber, found, batch.through, size, attached=True)
-            elif rest := subscriber.select(found):  # the subscriber started beyond the feed's position
-                self._deliver_events(subscriber, rest, batch.through, _size(rest), attached=True)
+            elif rest := subscriber.cursor.select(found):  # the subscriber started beyond the feed's position
+                self._deliver_events(subscriber, rest, batch.through, batch_size(rest), attached=True)
         self._through = batch.through
         if events:
             self._remember(events, batch.size)
@@ -386,20 +326,14 @@ class SharedFeed:
     def _deliver_events(
         self, subscriber: Subscriber, events: list[Event], through: int, size: int, *, attached: bool = False
     ) -> None:
-        if events and subscriber.subscription.stream:
-            subscriber.version, subscriber.has_reached_version = events[-1].version, True
-        self._deliver(
-            subscriber, EventList(subscriber.partition, events, len(events)), through, size, attached=attached
-        )
+        subscriber.cursor.advance(events, through)
+        self._deliver(subscriber, EventList(subscriber.partition, events, len(events)), size, attached=attached)
 
-    def _deliver(
-        self, subscriber: Subscriber, rows: Rows | EventList, through: int, size: int, *, attached: bool
-    ) -> None:
-        """Queue a batch for a subscriber's consumer, and charge it to the subscriber's window.
+    def _deliver(self, subscriber: Subscriber, rows: Rows | EventList, size: int, *, attached: bool) -> None:
+        """Queue a batch that ends at the subscriber's cursor, and charge it to the subscriber's window.
 
         `attached`: the subscriber is attached after this batch. Otherwise the batch is charged to its `ReadBudget` too.
         """
-        subscriber.through = max(subscriber.through, through)
         size = size if rows.count else 0
         subscriber.buffered_bytes += size
         if not attached:
@@ -407,7 +341,9 @@ class SharedFeed:
         head = subscriber.head if subscriber.is_first else None
         subscriber.is_first = False
         progress = self if attached else None
-        self._host.deliver(Batch(subscriber, rows, subscriber.through, size, head, progress, lease=subscriber.lease))
+        self._host.deliver(
+            Batch(subscriber, rows, subscriber.cursor.through, size, head, progress, lease=subscriber.lease)
+        )
 
     # ── catching up ─────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -431,19 +367,17 @@ class SharedFeed:
             return
         if self.upstream is None:
             self._start(subscriber, subscriber.head, now_us)
-        # Only a read shows whether the stream still has the version at which a subscription starts.
-        must_find_version = not subscriber.reads_by_position and subscriber.through == 0 < subscriber.head
-        if subscriber.through < self._history_after or must_find_version:
+        if subscriber.cursor.must_read(self._history_after, subscriber.head):
             self._awaiting_read.append(subscriber)
-        elif max(subscriber.through, self._through) < subscriber.head:
+        elif max(subscriber.cursor.through, self._through) < subscriber.head:
             self._awaiting_feed.append(subscriber)
         else:
             self._deliver_history(subscriber)
 
     def _start(self, first: Subscriber, head: int, now_us: int) -> None:
         """Start the feed at the partition's head, or at its first subscriber's position if that is just behind."""
-        is_near = not first.subscription.stream and head - NEAR_EVENTS <= first.through < head
-        self._through = self._history_after = self.published = first.through if is_near else head
+        is_near = not first.subscription.stream and head - NEAR_EVENTS <= first.cursor.through < head
+        self._through = self._history_after = self.published = first.cursor.through if is_near else head
         self._history_bytes_max = min(HISTORY_BYTES, first.subscription.window)
         self._lease = CopyLease(now_us + COPY_AGE_MAX_US, head)
         source = self.source
@@ -461,11 +395,11 @@ class SharedFeed:
         found: list[Event] = []
         size = 0
         for events, through, _, lease in self._history:
-            if through > subscriber.through and (selected := subscriber.select(events)):
+            if through > subscriber.cursor.through and (selected := subscriber.cursor.select(events)):
                 if not found:
                     subscriber.lease = lease  # The oldest lease ends first.
                 found += selected
-                size += _size(selected)
+                size += batch_size(selected)
                 if size >= room and through < self._through:
                     self._deliver_events(subscriber, found, through, size)
                     subscriber.state = SubscriberState.PAUSED
@@ -492,9 +426,8 @@ class SharedFeed:
 
     def _read(self, subscriber: Subscriber, now_us: int) -> None:
         """Send a catch-up read for a subscriber that is behind the history, or wait until its budget has room."""
-        subscription, partition = subscriber.subscription, subscriber.partition
         consistency = ReadConsistency(fresh=False, at_least=max(self._history_after, subscriber.head or 0))
-        budget_bytes = self._fanout.window(subscriber) * len(subscription.positions)
+        budget_bytes = self._fanout.window(subscriber) * len(subscriber.subscription.positions)
         if subscriber.budget.used >= budget_bytes:
             subscriber.budget.waiting.append(subscriber)
             return
@@ -502,13 +435,7 @@ class SharedFeed:
         subscriber.budget.used += size
         # A replica that has reached the position of the feed's lease has applied the same deletions.
         subscriber.lease, consistency = self._lease, consistency.from_here(self._lease.position)
-        origin, timeout_us = subscription.origin, READ_TIMEOUT_US
-        if subscriber.reads_by_position:
-            read = partial(read_range, origin, partition, consistency, timeout_us, subscription.event_filter)
-            request = read(after=subscriber.through, count_max=RANGE_EVENTS_MAX, bytes_max=size, reverse=False)
-        else:
-            read = partial(read_chunk, origin, partition, subscription.stream, consistency, timeout_us)
-            request = read(after=subscriber.version, count_max=CHUNK_EVENTS_MAX, bytes_max=size, reverse=False)
+        request = subscriber.cursor.next_read(consistency, size)
         self._reads_in_flight += 1
         request.on_done = partial(self._read_answered, subscriber, size)
         self._fanout.submit(request, now_us)
@@ -518,76 +445,16 @@ class SharedFeed:
         self._fanout.due[self] = None
         error = request.error
         if error is None and subscriber in self.subscribers:
-            accept = self._accept_range if subscriber.reads_by_position else self._accept_chunk
             try:
-                accept(subscriber, request.result)
+                result = subscriber.cursor.accept(request)
             except (ProtocolError, EventsDeleted) as rejection:
                 error = rejection
+            else:
+                subscriber.cursor = result.cursor
+                if result.rows is not None:
+                    self._deliver(subscriber, result.rows, result.size, attached=False)
         subscriber.budget.release(size)
         self._resume(subscriber, error)
-
-    def _accept_range(self, subscriber: Subscriber, found: ContextRange) -> None:
-        """Deliver the result of a catch-up read by position."""
-        if not subscriber.through == found.after < found.through:
-            raise ProtocolError(f"a node sent positions {found.after} to {found.through} after {subscriber.through}")
-        subscription, partition = subscriber.subscription, subscriber.partition
-        check_overtaken(
-            subscription.origin,
-            {partition: found.after},
-            {partition: found.expired},
-            skip_expired=subscription.skip_expired,
-        )
-        if subscription.stream:  # The filter is a prefix, which other streams may have too.
-            events = subscriber.select(list(found.rows.events()))
-            self._deliver_events(subscriber, events, found.through, _size(events))
-        else:
-            size = MESSAGE_BYTES + found.rows.size
-            self._deliver(subscriber, found.rows, found.through, size, attached=False)
-
-    def _accept_chunk(self, subscriber: Subscriber, chunk: StreamChunk) -> None:
-        """Deliver the result of a catch-up read by version, or switch to positions if versions may have repeated."""
-        subscription = subscriber.subscription
-        if chunk.expired and subscriber.has_reached_version:
-            subscriber.reads_by_position = True
-            return
-        if chunk.expired and chunk.version < subscriber.version:
-            if not subscription.skip_expired:
-                raise stream_forgotten(subscription.stream, subscriber.version, chunk.version, chunk.first_version)
-            logger.warning(
-                "stream %r is below version %d, so it may have expired; following it from its first event",
-                subscription.stream, subscriber.version,
-            )  # fmt: skip
-            subscriber.version = 0
-            return
-        # `first_version` is the stream's first event that is left. Versions below `truncated` were deleted, and those
-        # between the two have expired. `StreamRead.accept` raises `EventsDeleted` if the event after `after` is gone.
-        may_skip = subscription.skip_expired or subscription.start is StreamStart.OLDEST
-        # Deleted events are skipped in any case, because the tombstone reports them.
-        after = max(subscriber.version, (chunk.first_version if may_skip else chunk.truncated) - 1)
-        consistency = ReadConsistency(fresh=False, at_least=0)
-        read = StreamRead(
-            subscription.origin,
-            subscriber.partition,
-            subscription.stream,
-            consistency,
-            READ_TIMEOUT_US,
-            after=after,
-            limit=None,
-            reverse=False,
-        )
-        events = read.accept(chunk)
-        if subscription.skip_expired and max(subscriber.version + 1, chunk.truncated) < chunk.first_version:
-            logger.warning(
-                "the events of stream %r before version %d expired before they were read; skipping them",
-                subscription.stream, chunk.first_version,
-            )  # fmt: skip
-        subscriber.has_reached_version = chunk.version >= subscriber.version
-        through, start = events[-1].position if chunk.more else chunk.position, subscriber.start
-        if events and events[0].position <= start:
-            # The first checkpoint is beyond these events. They have expired, but this replica does not know that yet.
-            subscriber.version, through = events[-1].version, max(through, start)
-            events = [event for event in events if event.position > start]
-        self._deliver_events(subscriber, events, through, _size(events))
 
     def _resume(self, subscriber: Subscriber, error: RewindError | None) -> None:
         """Continue after a subscriber's request: take the next step, retry, or end its subscription with the error."""

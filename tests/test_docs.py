@@ -1,15 +1,12 @@
-"""The relative links in the project's Markdown files resolve, and the generated list of commands is current."""
+"""The relative links in the project's Markdown files resolve, and the site's menu has every page."""
 
 import re
-import subprocess
-import sys
 from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-import pytest
 from markdown_it import MarkdownIt
 from markdown_it.tree import SyntaxTreeNode
 
@@ -63,15 +60,13 @@ def test_every_relative_link_and_anchor_resolves() -> None:
     assert not broken, "\n".join(broken)
 
 
-@pytest.mark.slow  # The help of `bench` needs matplotlib.
-def test_the_list_of_commands_is_current() -> None:
-    # In a new process, because click caches a command's help option, and other tests run commands without their parent.
-    program = [sys.executable, "-B", "-X", "utf8", "-c", "import commands; print(commands.page_text(), end='')"]
+def test_the_menu_has_every_page_once() -> None:
+    manual = ROOT / "docs"
+    pages = {page.relative_to(manual).as_posix() for page in manual.rglob("*.md")} - {"README.md"}
 
-    current = subprocess.check_output(program, cwd=ROOT / "docs/site", encoding="utf-8")
-    committed = (ROOT / "docs/reference/all-commands.md").read_text("utf-8")
+    menu = re.findall(r"\S+\.md$", (manual / "site/mkdocs.yml").read_text("utf-8"), re.MULTILINE)
 
-    assert committed.splitlines() == current.splitlines(), "run `python docs/site/commands.py`"
+    assert sorted(page for page in menu if not page.startswith("source/")) == sorted(pages)
 
 
 def test_missing_files_and_headings_are_found(tmp_path: Path) -> None:

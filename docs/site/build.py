@@ -2,6 +2,7 @@
 
 The pages link to source files by relative paths, so that they work in the repository. A site can only
 link to its own files, so those are copied below `source/`. A broken link or anchor fails the build.
+The `--help` of all commands is added to their page here.
 """
 
 import posixpath
@@ -9,12 +10,19 @@ import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
+
+import click
+
+from rewind.cli import cli
+from rewind_node.cli import command_line
 
 HERE = Path(__file__).resolve().parent
 MANUAL = HERE.parent
 ROOT = MANUAL.parent
 BUILD = ROOT / "build" / "docs"
+HELP_COLUMNS = 88
 IMAGES = {".png", ".svg"}
 # Code is matched too, so that a call such as `handlers[name](event)` is not taken for a link.
 CODE_OR_LINK = re.compile(r"(`+).+?\1|(?<=\]\()(?P<path>[^):#\s]+)(?=[#)])", re.DOTALL)
@@ -67,11 +75,24 @@ def gather(pages: Path) -> None:
         copy.write_text(header + text, "utf-8")
 
 
+def help_sections(command: click.Command, name: str, parent: click.Context | None = None) -> Iterator[str]:
+    """Yield the `--help` of a command and of all commands below it, as Markdown."""
+    context = click.Context(command, parent, name, **{**command.context_settings, "terminal_width": HELP_COLUMNS})
+    yield f"\n## {context.command_path}\n\n```text\n{command.get_help(context)}\n```\n"
+    if isinstance(command, click.Group):
+        for child_name in command.list_commands(context):
+            child = command.get_command(context, child_name)
+            if child and not child.hidden:
+                yield from help_sections(child, child_name, context)
+
+
 def main() -> int:
     """Build the site from scratch, and return the exit code."""
     shutil.rmtree(BUILD, ignore_errors=True)
     shutil.copytree(HERE, BUILD)
     gather(BUILD / "pages")
+    with (BUILD / "pages/reference/all-commands.md").open("a", encoding="utf-8") as page:
+        page.writelines([*help_sections(cli, "rewind"), *help_sections(command_line, "rewind-node")])
     return subprocess.call([sys.executable, "-m", "zensical", "build", "--strict"], cwd=BUILD)
 
 

@@ -8,7 +8,7 @@ theme:
   font: false # The site loads nothing from other hosts.
   icon:
     logo: lucide/rewind
-  features: [content.code.copy, navigation.footer, navigation.tabs, toc.follow]
+  features: [content.code.copy, navigation.footer, navigation.sections, navigation.tabs, toc.follow]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
@@ -50,66 +50,75 @@ nav:
       - concepts.md
       - reference/comparison.md
   - Develop:
-      - develop/append-and-read.md
-      - develop/connecting.md
-      - develop/events.md
-      - develop/commands.md
-      - develop/projections.md
-      - develop/django.md
-      - develop/sqlalchemy.md
-      - develop/timers.md
-      - develop/reactors.md
-      - develop/subscriptions.md
-      - develop/groups.md
-      - develop/order.md
-      - develop/tags.md
-      - develop/idempotency.md
-      - develop/deletion.md
-      - develop/forgetting.md
-      - develop/long-streams.md
-      - develop/sql.md
-      - develop/testing.md
-      - develop/deploying.md
-      - develop/recipes.md
-      - develop/typescript.md
-      - develop/http.md
-      - develop/http-groups.md
-      - develop/push.md
-      - develop/eventsourcing.md
+      - Build an application:
+          - develop/connecting.md
+          - develop/events.md
+          - develop/commands.md
+          - develop/projections.md
+          - develop/testing.md
+          - develop/deploying.md
+      - When you need it:
+          - develop/timers.md
+          - develop/reactors.md
+          - develop/groups.md
+          - develop/tags.md
+          - develop/long-streams.md
+          - develop/sql.md
+      - Delete data:
+          - develop/deletion.md
+          - develop/forgetting.md
+          - reference/deleted-events.md
+      - The plain calls:
+          - develop/append-and-read.md
+          - develop/idempotency.md
+          - develop/subscriptions.md
+          - develop/order.md
+      - Frameworks and languages:
+          - develop/django.md
+          - develop/eventsourcing.md
+          - develop/typescript.md
+          - develop/http.md
+          - develop/http-groups.md
+          - develop/push.md
   - Operate:
-      - operate/install.md
-      - operate/kubernetes.md
-      - operate/manifests.md
-      - operate/sizing.md
-      - operate/load-testing.md
-      - operate/security.md
-      - operate/sharing.md
-      - operate/key-rotation.md
-      - operate/gateway.md
-      - operate/health.md
-      - operate/monitoring.md
-      - operate/dashboard.md
-      - operate/nodes.md
-      - operate/upgrading.md
-      - operate/disk-space.md
-      - operate/backup.md
-      - operate/s3.md
-      - operate/restore.md
-      - operate/standby.md
-      - operate/more-partitions.md
-      - operate/moving.md
-      - operate/recovery.md
-      - operate/runbook.md
+      - Run a cluster:
+          - operate/sizing.md
+          - operate/install.md
+          - operate/security.md
+          - operate/backup.md
+          - operate/monitoring.md
+          - operate/nodes.md
+          - operate/upgrading.md
+      - Platforms:
+          - operate/kubernetes.md
+          - operate/manifests.md
+          - operate/instances.md
+          - operate/s3.md
+          - operate/gateway.md
+      - When something fails:
+          - operate/runbook.md
+          - operate/health.md
+          - operate/dashboard.md
+          - operate/disk-space.md
+          - operate/restore.md
+          - operate/recovery.md
+      - Rare work:
+          - operate/sharing.md
+          - operate/moving.md
+          - operate/key-rotation.md
+          - operate/standby.md
+          - operate/more-partitions.md
+          - operate/load-testing.md
   - Reference:
       - reference/api.md
       - reference/guarantees.md
-      - reference/deleted-events.md
       - reference/edge-cases.md
       - reference/command-line.md
       - reference/all-commands.md
       - reference/import-export.md
       - reference/configuration.md
       - reference/glossary.md
+      - source/client/examples/README.md
       - Changelog: source/CHANGELOG.md
   - Performance:
       - performance/index.md
@@ -120,29 +129,33 @@ nav:
       - performance/growth.md
   - Internals:
       - internals/index.md
-      - internals/node.md
-      - internals/compaction.md
-      - internals/lineage.md
-      - internals/page-cache.md
-      - internals/partitions.md
-      - internals/repair.md
-      - internals/reverts.md
-      - internals/split.md
-      - internals/storage.md
-      - internals/supervision.md
-      - internals/tags.md
-      - internals/limits.md
-      - internals/timestamps.md
-      - internals/cluster.md
-      - internals/backup-format.md
-      - internals/client-protocol.md
-      - internals/log.md
-      - internals/peer-protocol.md
-      - internals/placement.md
-      - internals/protocol.md
-      - internals/raft.md
       - internals/terms.md
-      - internals/client.md
-      - internals/backup-runs.md
-      - internals/bench.md
-      - internals/consumers.md
+      - The node:
+          - internals/node.md
+          - internals/partitions.md
+          - internals/timestamps.md
+          - internals/storage.md
+          - internals/repair.md
+          - internals/reverts.md
+          - internals/compaction.md
+          - internals/tags.md
+          - internals/limits.md
+          - internals/supervision.md
+          - internals/page-cache.md
+          - internals/lineage.md
+          - internals/split.md
+      - The cluster:
+          - internals/cluster.md
+          - internals/raft.md
+          - internals/placement.md
+      - The client:
+          - internals/client.md
+          - internals/consumers.md
+          - internals/backup-runs.md
+          - internals/bench.md
+      - Formats:
+          - internals/protocol.md
+          - internals/client-protocol.md
+          - internals/peer-protocol.md
+          - internals/log.md
+          - internals/backup-format.md

@@ -6,7 +6,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from uuid import uuid5
 
 import pytest
 
@@ -16,11 +15,11 @@ from rewind_node.testing import MemoryCluster
 
 PAGES = (
     "develop/append-and-read",
+    "develop/commands",
     "develop/connecting",
     "develop/deletion",
     "develop/long-streams",
     "develop/order",
-    "develop/recipes",
     "reference/deleted-events",
 )
 GUIDE = "".join((Path(__file__).parents[2] / f"docs/{page}.md").read_text("utf-8") for page in PAGES)
@@ -52,11 +51,10 @@ def test_the_examples_of_reads_and_contexts_run(names: dict[str, Any]) -> None:
 
 
 def test_the_recipe_for_correlation_names_the_cause(names: dict[str, Any]) -> None:
-    names["uuid5"] = uuid5
     run("Correlation and causation IDs", names)
 
     [invoice] = names["store"].read("invoices-2")
-    assert invoice.metadata == {"correlation_id": "request-81", "causation_id": "order-2:1"}
+    assert invoice.metadata == {"correlation_id": "request-81", "causation_id": "sale-2:1"}
 
 
 def test_the_past_and_the_subscription_after_it_fit_together(names: dict[str, Any]) -> None:
@@ -88,6 +86,18 @@ def test_the_recipes_for_deletion_leave_what_they_say(names: dict[str, Any]) -> 
     run("Retention for click data", names)
 
     assert (names["people"], names["balance"], names["clicks"].group_status("statistics").lag) == ({}, 100, 0)
+
+
+@pytest.mark.parametrize(("field", "people"), [("phone", {"person-7": "Ada"}), ("name", {})])
+def test_the_read_model_drops_a_name_only_if_that_field_is_erased(
+    names: dict[str, Any], field: str, people: dict[str, str]
+) -> None:
+    names["store"].append("person-7", NewEvent("Registered", b'{"name": "Ada", "phone": "1"}'))
+    names["store"].erase_fields("person-7", rewind.ALL, [field])
+
+    run("Erasing events", names, block=1)
+
+    assert names["people"] == people
 
 
 def test_a_paused_read_continues_only_if_its_last_event_is_still_in_place(names: dict[str, Any]) -> None:

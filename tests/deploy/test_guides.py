@@ -41,7 +41,8 @@ def test_alerts_and_the_guide_name_only_metrics_that_exist() -> None:
     defined = {metric.name for metric in SnapshotCollector(lambda: (SNAPSHOT, 0.0)).collect()} | DEFINITIONS.keys()
     defined |= {RESPONSES, SECONDS}
     named = re.findall(r"\brewind_[a-z_]+\b(?!\*)", (DEPLOY / "monitoring/alerts.yml").read_text("utf-8"))
-    named += re.findall(r"`(rewind_[a-z_]+)[`{]", (DEPLOY.parent / "docs/operate/monitoring.md").read_text("utf-8"))
+    for page in ("monitoring.md", "sharing.md"):
+        named += re.findall(r"`(rewind_[a-z_]+)[`{]", (DEPLOY.parent / "docs/operate" / page).read_text("utf-8"))
 
     assert len(named) > 20
     assert {re.sub("_(sum|count)$", "", name) for name in named if not name.startswith("rewind_process_")} <= defined

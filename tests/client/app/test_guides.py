@@ -30,7 +30,7 @@ def test_the_examples_of_the_pages_run(url, tmp_path, monkeypatch):
     Path("pages.py").write_text("".join(blocks), "utf-8")
 
     with runpy.run_path("pages.py")["store"] as store:
-        assert len(list(store.streams())) == 10
+        assert len(list(store.streams())) == 12
 
 
 def run_blocks(names, titles, folder, **given):

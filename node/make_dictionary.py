@@ -6,7 +6,8 @@ The dictionary in `rewind_node/storage/base/` is part of data format 9, and must
 zstandard 0.26.0 on Python 3.11; other versions may give other bytes.
 
 Its content is common words, the punctuation of JSON, times and the fixed bytes of entries. Its entropy tables come from
-sample entries. The keys of the events with which Rewind is measured are left out, even common ones such as `name`.
+sample entries. The keys of the events with which Rewind is measured are left out, and so are the words inside those
+keys, even common ones such as `name` and `user`.
 """
 
 import json
@@ -32,17 +33,17 @@ DICTIONARY_ID = 0x52574E44
 NOUNS = """access account action activity actor agent aggregate application approval article asset attachment attempt
 attribute author balance batch billing body booking branch browser budget business campaign capacity cart category
 channel charge client comment company condition configuration connection contact content context contract conversation
-cost count credit customer date deadline delivery department deposit description destination detail device direction
-display document domain duration email employee entity entry environment error event external feature field filter first
-format group header height host identifier image index instance interval inventory invoice job key kind label language
-latitude length level limit link locale location longitude manager member merchant message metadata mobile mode model
-note notification object offset operation option order organization origin owner package parameter parent partner
-password path patient payload payment percent period permission person phone plan platform policy position previous
-priority process product profile project property purchase query rate reason receipt recipient record reference region
-request reservation resource response result revision role schedule schema scope sender sequence service session setting
-size source span stage start state step stock store subject subscription summary supplier system target task tax team
-temperature template tenant text ticket timestamp title token topic trace transaction transfer unit url user value
-variant vehicle vendor version warehouse weight width workflow zone"""
+cost count credit date deadline delivery department deposit description destination detail device direction display
+document domain duration email employee entity entry environment error event external feature field filter first format
+group header height host identifier image index instance interval inventory invoice job key kind label language latitude
+length level limit link locale location longitude manager member merchant message metadata mobile mode model note
+notification object offset operation option organization origin owner package parameter parent partner password path
+patient payload percent period permission person phone plan platform policy position previous priority process product
+profile project property purchase query rate reason receipt recipient record region request reservation resource
+response result revision role schedule schema scope sender sequence service session setting size source span stage start
+state step stock store subject subscription summary supplier system target task tax team temperature template tenant
+text ticket timestamp title token topic trace transaction transfer unit url value variant vehicle vendor version
+warehouse weight width workflow zone"""
 STATES = """accepted activated active approved archived assigned available cancelled closed completed confirmed created
 default disabled enabled failed finished modified opened paid pending processed published received registered rejected
 requested reserved resolved scheduled sent started submitted success unknown updated verified"""

@@ -29,8 +29,8 @@ from rewind_node.storage.log.store import ReplicaState, Store
 LOG = "log:1"
 TEXT = b'{"account_id":"7","description":"Rumpelstiltskin","created_at":"2027-01-01T00:00:00.000Z"}'
 FRAME_OF_TEXT = bytes.fromhex(
-    "28b52ffd205a9d0100b07b223752756d70656c7374696c74736b696e3031547d"
-    "0afcf90df64f77993e3e4530e495f7051f5279e1b52ee23ac0cc690dffff"
+    "28b52ffd205aa50100b07b223752756d70656c7374696c74736b696e3031547d"
+    "0bfcf90df65777b1fedc6d69e363ab0d1cb95da39763679b316331dd8bffff"
 )
 PURE_COPY = """
 import pathlib, sys
@@ -82,7 +82,7 @@ def opened(path, *, is_on):
 def test_the_dictionary_and_the_frames_of_data_format_9_never_change():
     digest = hashlib.sha256(compression.dictionary()).hexdigest()
 
-    assert digest == "e1c7270c7f2c6ca9e39f9862dee6d3761623e97cf49c3f35d686a6a74c763bf1"
+    assert digest == "2d7ec792bb73a9440121e1d316242883dfdb009406b8e5e7d60658837525b049"
     assert Compression(PIECE_BYTES).decode(LOG, FRAME_OF_TEXT) == TEXT
 
 

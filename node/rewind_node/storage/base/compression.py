@@ -27,7 +27,7 @@ from rewind_node.storage.base.layout import LOG_PREFIX, PIECES
 _Pair = tuple[bytes, bytes]  # as in `tables`, which imports this module
 
 DICTIONARY_FILE = Path(__file__).with_name("rows.zdict")
-DICTIONARY_SHA256 = "e1c7270c7f2c6ca9e39f9862dee6d3761623e97cf49c3f35d686a6a74c763bf1"
+DICTIONARY_SHA256 = "2d7ec792bb73a9440121e1d316242883dfdb009406b8e5e7d60658837525b049"
 # The names of the tables begin with these. Indexes stay plain: they are small, and every command searches them.
 COMPRESSED_TABLES = (LOG_PREFIX, PIECES)
 MAGIC = zstandard.FRAME_HEADER

@@ -1,6 +1,7 @@
-"""The layout: imports follow the layers and form no cycle, and long calls name their arguments."""
+"""The layout: imports follow the layers and form no cycle, long calls name their arguments, and short forms exist."""
 
 import ast
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -115,7 +116,6 @@ HOT_FUNCTIONS = {
     "rewind_node.partition.appends.version_conflicts": "of",
     "rewind_node.partition.applied.sessions": "appended_outcome",
     "rewind_node.partition.read_replies": "_serve_all _serve_stream",
-    "rewind_node.partition.reads.chunks": "packed_chunk",
     "rewind_node.partition.reads.range_reader": "read",
     "rewind_node.partition.reads.selection": "whole _partial_row",
     "rewind_node.partition.reads.stream_reader": "_read_rows",
@@ -254,3 +254,29 @@ def test_only_hot_functions_pass_seven_or_more_arguments_by_position(trees):
     found = {(module, name) for module, tree in trees.items() for name in long_calls(tree)}
 
     assert found == {(module, name) for module, names in HOT_FUNCTIONS.items() for name in names.split()}
+
+
+def definitions(source: str) -> set[str]:
+    """Return the functions and classes of Python or Cython code. A method is there with and without its class."""
+    found, owner = set(), ""
+    for indent, name in re.findall(r"(?m)^( *)(?:class|def|cp?def) (?:[\w *]*[ *])?(\w+)[(:]", source):
+        owner = owner if indent else name
+        found |= {name, f"{owner}.{name}"} if indent else {name}
+    return found
+
+
+def test_each_short_form_that_a_comment_names_exists():
+    sources = {module: path.read_text() for module, path in modules().items()}
+    marks = [(module, mark) for module, text in sources.items() for mark in re.findall(r"# Short forms?:(.*)", text)]
+    in_python = set().union(*map(definitions, sources.values()))
+
+    missing = []
+    for module, mark in marks:
+        for clause in mark.split(","):  # The names of a clause are in the `.pxi` file at its end, or else in Python.
+            names = re.findall(r"`(.+?)`", clause)
+            is_native = names and names[-1].endswith(".pxi")
+            known = definitions((ROOT / PACKAGES[0] / names.pop()).read_text()) if is_native else in_python
+            missing += [f"{module}: {name}" for name in names if name not in known]
+
+    assert len(marks) > 50
+    assert missing == []

@@ -82,7 +82,6 @@ OnlyEvent = tuple[int, bytes, str, bytes, bytes | None, NewEvent]  # size, ID, t
 check_known_type = lru_cache(TYPES_CACHED_MAX)(check_type)
 
 
-@native_fast_path(NewEvent, TYPE_BYTES_MAX, DATA_BYTES_MAX, EVENT_BYTES)
 def only_event(events: NewEvent | Iterable[NewEvent], ids: RandomIds) -> OnlyEvent | None:
     """Return the packed fields and approximate size of an append's only event, or None if it has not exactly one.
 
@@ -211,16 +210,10 @@ def _types_and_datas(events: tuple[NewEvent, ...]) -> tuple[list[str], list[byte
 
 
 def _metadata_column(events: tuple[NewEvent, ...]) -> list[bytes | None] | None:
-    if _are_bare(events):
+    if not [event for event in events if event.metadata is not None or event.tags != ()]:
         return None
     packed = [*map(_metadata, events)]
     return packed if any(packed) else None
-
-
-@native_implementation()
-def _are_bare(events: tuple[NewEvent, ...]) -> bool:
-    """Return whether no event has metadata or tags."""
-    return all(event.metadata is None and event.tags == () for event in events)
 
 
 def _id_column(given: list[Any], ids: RandomIds) -> bytes:

@@ -104,11 +104,13 @@ def are_counts(counts: object, *, length: int | None = None, whole: int | None =
     )
 
 
+# Short form: `pack_fields` in `fast/entries.pxi`.
 def pack_events(events: Events) -> bytes:
     """Return the bytes of events."""
     return wire.ENCODER.encode(events)
 
 
+# Short form: `EventCursor` in `fast/entries.pxi`.
 def unpack_events(packed: bytes | memoryview) -> Events:
     """Return stored events, or raise `DamagedError`."""
     try:

@@ -107,6 +107,7 @@ class Entry(msgspec.Struct, frozen=True):
             return memoryview(self.data)[HEADER_BYTES : _trailer_start(self.data)]
         return memoryview(self.data)[COMPACTED_BODY_AT if self.horizon else HEADER_BYTES :]
 
+    # Short form: `EntryCursor.split_offset` in `fast/entries.pxi`.
     @property
     def event_offsets(self) -> Sequence[int]:
         """For each event as the records number them, its distance from the entry's first position and timestamp."""
@@ -257,6 +258,7 @@ class Entry(msgspec.Struct, frozen=True):
         )
 
 
+# Short form: `EntryCursor.open` in `fast/entries.pxi`.
 def _unpack_prefix(body: memoryview, index: int, event_count: int) -> tuple[int, int, bytes]:
     if len(body) < COMPACTED_PREFIX.size:
         raise DamagedError(f"the compacted entry {index} is too short")
@@ -271,6 +273,7 @@ def _trailer_start(data: bytes) -> int:
     return end - _OFFSET.size * int(_OFFSET.unpack_from(data, end)[0])
 
 
+# Short form: `EntryCursor.open` in `fast/entries.pxi`.
 def _unpack_trailer(data: bytes) -> tuple[int, bytes]:
     """Return the number of events and the original digest from a split entry's trailer, or raise `DamagedError`."""
     count, original_digest, checksum = _SPLIT_END.unpack_from(data, len(data) - _SPLIT_END.size)
@@ -307,6 +310,7 @@ def read_position_and_timestamp(data: bytes | memoryview) -> tuple[int, int]:
     return fields[6], fields[9]
 
 
+# Short form: `verify_header` in `fast/entries.pxi`.
 def _unpack_header(data: bytes | memoryview) -> tuple[Any, ...]:
     if len(data) < HEADER_BYTES:
         raise DamagedError(f"an entry of {len(data)} bytes is shorter than its header")

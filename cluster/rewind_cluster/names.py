@@ -123,6 +123,7 @@ def check_type_text(name: str) -> str:
     return _check_text("event type", name, TYPE_BYTES_MAX)
 
 
+# Short form: `is_plain` in `fast/names.pxi`.
 def _check_text(what: str, text: object, bytes_max: int) -> str:
     if type(text) is str and text.isascii() and text.isprintable() and 0 < len(text) <= bytes_max:
         return text  # The fast path: nearly all names are printable ASCII.

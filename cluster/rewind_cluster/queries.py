@@ -103,6 +103,7 @@ class Query:
         for match in self.tagged:
             self.by_tag.setdefault(min(sorted(match.tags), key=uses.__getitem__), []).append(match)
 
+    # Short form: `TagMatcher.matches` in `fast/tags.pxi`.
     def matches(self, event_type: str, tags: Tags) -> bool:
         """Return whether an event of this type and with these tags matches."""
         if event_type in self.types or self.matches_all:

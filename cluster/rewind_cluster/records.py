@@ -167,6 +167,7 @@ _decode_record = msgspec.msgpack.Decoder(_PackedRecord).decode
 _RECORD_STARTS = {kind: _pack(_PackedRecord(kind, 0, b"", b""))[:2] for kind in RecordKind}
 
 
+# Short form: `cut_part` in `fast/parts.pxi`.
 def _checksum(packed: bytes, events: bytes) -> int:
     return xxh3_64_intdigest(events, xxh3_64_intdigest(packed))
 
@@ -205,6 +206,7 @@ def pack_refusal(refusal: Refusal) -> bytes:
     return pack_record(RecordKind.REFUSAL, refusal[:fields])
 
 
+# Short form: `EntryCursor.next_run` in `fast/entries.pxi`.
 def unpack_record(record: bytes | memoryview) -> Record:
     """Return one record, its checksum verified, or raise `DamagedError`. Its `offset` is 0."""
     try:
@@ -218,6 +220,7 @@ def unpack_record(record: bytes | memoryview) -> Record:
         raise DamagedError(f"a record cannot be read: {error}") from error
 
 
+# Short forms: `EntryCursor.read_payload` in `fast/entries.pxi`, and `read_single_appends` in `fast/applying.pxi`.
 @native_fast_path(RecordBatch, STREAM_BYTES_MAX, VERSION_MAX)
 def unpack_run(payload: Sequence[Any]) -> RecordBatch:
     """Return appends from their record's payload, or raise `DamagedError`."""

@@ -30,6 +30,7 @@ Tags = tuple[str, ...]
 _decode_list = msgspec.msgpack.Decoder(Tags).decode
 
 
+# Short form: `open_tags` in `fast/tags.pxi`.
 def has_tags(metadata: bytes | None) -> bool:
     """Return whether packed metadata begins in the form that holds tags."""
     return metadata is not None and metadata.startswith(PACKED_TAGS_KEY, _KEY_AT) and metadata.startswith(_MAP_16)

@@ -90,6 +90,7 @@ def test_an_entry_that_does_not_fit_is_handled_identically(native):
 
 
 @pytest.mark.parametrize("seed", PARSER_SEEDS)
+@pytest.mark.slow
 def test_altered_entries_are_applied_identically(native, seed):
     chance, compiled = Random(seed), PAIR.replacement(native)
     entries = list(random_log(chance))

@@ -68,13 +68,13 @@ def test_a_native_function_behaves_like_its_reference(native: ModuleType, name: 
     assert outcome(pair.replacement(native), arguments) == outcome(pair.reference, arguments)
 
 
-@pytest.mark.parametrize("name", USUAL)
-def test_a_native_function_handles_typical_calls_without_falling_back(native: ModuleType, name: str) -> None:
-    reference, handed = PAIRS[name]
-    alone = Pair(reference, tuple(None if each is reference else each for each in handed))
+def test_each_native_function_handles_a_typical_call_without_falling_back(native: ModuleType) -> None:
+    for name, call in USUAL.items():  # With parameters, the quick tier would compare only the first function.
+        reference, handed = PAIRS[name]
+        alone = Pair(reference, tuple(None if each is reference else each for each in handed))
 
-    assert "Error" not in outcome(reference, USUAL[name])
-    assert outcome(alone.replacement(native), USUAL[name]) == outcome(reference, USUAL[name])
+        assert "Error" not in outcome(reference, call), name
+        assert outcome(alone.replacement(native), call) == outcome(reference, call), name
 
 
 @pytest.mark.parametrize("oddity", ODD_APPENDS, ids=str)

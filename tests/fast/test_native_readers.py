@@ -187,6 +187,7 @@ def test_chunks_and_their_events_are_the_same(agreed, seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.slow
 def test_corrupt_entries_are_reported_and_wrong_ones_are_handled_identically(agreed, seed):
     log = StoredLog(seed, 30, sizes=(1,))
     kinds = {(each.data[1], each.is_gap): each for each in log.entries if len(each.data) < 350}
@@ -224,6 +225,7 @@ def test_a_miss_of_the_page_cache_at_any_lookup_leaves_a_range_with_the_entries_
 
 
 @pytest.mark.parametrize("seed", PARSER_SEEDS)
+@pytest.mark.slow
 def test_altered_entries_are_read_identically(agreed, seed):
     log = StoredLog(seed, 20, sizes=(1,))
 
@@ -238,6 +240,7 @@ def test_altered_entries_are_read_identically(agreed, seed):
 
 
 @pytest.mark.parametrize("seed", PARSER_SEEDS)
+@pytest.mark.slow
 def test_altered_frames_are_read_identically(agreed, seed):
     log, table, errors = StoredLog(2 * seed + 1, 20, sizes=(1, 300)), layout.log_table(1), 0
     engine = log.store.engine

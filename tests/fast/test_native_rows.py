@@ -93,6 +93,7 @@ def test_an_attempt_reads_what_lmdb_does_whatever_has_changed_since_its_last_com
             assert by_attempt(engine, key) == by_lmdb(engine, key)
 
 
+@pytest.mark.slow
 def test_committed_rows_need_no_lookup_in_lmdb_even_if_the_file_has_outgrown_its_map(engine):
     by_attempt(engine, ROWS[0][0])
     newer = rows_of(Random(1), range(2 * ROW_COUNT, 6 * ROW_COUNT))
@@ -172,6 +173,7 @@ def test_without_address_space_for_the_map_lmdb_serves_the_rows(engine, native, 
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
 def test_a_cut_or_altered_file_gives_only_its_own_bytes_or_is_left_to_lmdb(engine, native, tmp_path, seed):
     random, root, size = Random(seed), engine._committed_root("t"), engine.cache.pages.page_bytes
     intact, outcomes = (tmp_path / DATA_FILE).read_bytes(), set()

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from rewind_cluster.fast import NATIVE
+
 TESTS = Path(__file__).parents[1]
 QUICK_TIER = "not slow and not root"  # as an argument of `pytest -m`
 
@@ -23,7 +25,9 @@ class Share(Enum):
 
 
 SHARES = {  # A file's own entry overrides that of its folder.
-    "fast": Share.NOTHING,
+    "fast": Share.NOTHING if NATIVE is None else Share.FIRST_CASES,  # Without the module, its tests would compile it.
+    "fast/test_building.py": Share.NOTHING,
+    "fast/test_file_pages.py": Share.NOTHING,  # It needs a file system whose pages can be evicted.
     "fuzz": Share.NOTHING,
     # Real nodes: a failover, and every public call of both clients.
     "processes": Share.NOTHING,

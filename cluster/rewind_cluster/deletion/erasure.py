@@ -19,6 +19,7 @@ ERASED_REASON = "(removed with the event's content)"  # This replaces the reason
 COPY_AGE_MAX_US = 5_000_000
 
 
+# Short form: `RangeBuilder.build_row` in `fast/ranges.pxi`.
 def erase(events: Events, offsets: Iterable[int]) -> Events:
     """Return the events with those at `offsets`, counted from 0, erased."""
     ids, datas = bytearray(events.ids), list(events.datas)

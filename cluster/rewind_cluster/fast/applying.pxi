@@ -64,7 +64,7 @@ cdef bint add_row(streams, context, SingleAppend append, bytes row) except -1:
         previous = None if frozen is None else frozen.get(append.stream)
     if previous is not None:
         last = previous[-1] if type(previous) is list else previous
-        if number_at(last, 0, 8) + number_at(last, 8, 4) != append.version:
+        if number_at(last, 0, 8) + number_at(last, ROW_EVENTS_AT, 4) != append.version:
             return False
     if type(rows) is list:
         rows.append(row)

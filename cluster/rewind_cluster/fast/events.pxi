@@ -15,10 +15,6 @@ def are_all(list column, kind):
     return all(type(item) is kind for item in column)
 
 
-def are_bare(tuple events):
-    return all(event.metadata is None and event.tags == () for event in events)
-
-
 def types_and_datas(reference, Py_ssize_t type_max, Py_ssize_t data_max, tuple events):
     cdef Py_ssize_t size = 0
     types, datas = [], []
@@ -30,15 +26,6 @@ def types_and_datas(reference, Py_ssize_t type_max, Py_ssize_t data_max, tuple e
         datas.append(data)
         size += len(kind) + len(data)
     return types, datas, size
-
-
-def only_event(reference, NewEvent, Py_ssize_t type_max, Py_ssize_t data_max, Py_ssize_t event_bytes, events, ids):
-    event = events[0] if type(events) is list and len(events) == 1 else events
-    if type(event) is NewEvent and event.id is None and event.metadata is None and event.tags == ():
-        kind, data = event.type, event.data
-        if is_plain(kind, type_max) and type(data) is bytes and len(data) <= data_max:
-            return event_bytes + len(kind) + len(data), ids.take(), kind, data, None, event
-    return reference(events, ids)
 
 
 def check_stream(reference, Py_ssize_t bytes_max, stream):

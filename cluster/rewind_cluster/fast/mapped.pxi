@@ -3,7 +3,12 @@
 # LMDB itself is the reference, and gets whatever is absent, large or malformed. Its binding releases the GIL twice for
 # each row, and cannot prefetch: old pages are in no cache of the CPU, so that a search waits for each line in turn.
 #
-# `page_at` and `within` check each pointer before it is used. `lmdb_pages` has the format of a page.
+# A table is a B+tree of pages. A page has a header, and then a *slot* for each of its items, sorted by key. A slot
+# holds the offset of the item, which LMDB calls a *node*: a header, a key, and in a leaf the value. A large value
+# lies in overflow pages, and its node has the number of the first in its place. All numbers are little-endian.
+#
+# `page_at` and `within` check each pointer before it is used. If an `expect` fails, the result is None, which means
+# "ask LMDB", and never "no such row". The caller must know that the rows have not changed since the last commit.
 
 from cpython.buffer cimport PyBuffer_FillInfo
 from cpython.exc cimport PyErr_SetFromErrno
@@ -12,12 +17,22 @@ from posix.mman cimport MAP_FAILED, MAP_SHARED, PROT_READ, mmap, munmap
 cdef extern from *:
     void prefetch "__builtin_prefetch"(const void *, int is_write, int locality)  # It never causes a page fault.
 
-cdef enum:
+cdef enum:  # LMDB's format; see also `rewind_node.storage.engine.lmdb_pages`.
+    PAGE_NUMBER_AT = 0
+    PAGE_FLAGS_AT = 10
+    SLOTS_END_AT = 12
     PAGE_HEADER_BYTES = 16
+    SLOT_BYTES = 2
+    CHILD_PAGE_AT = 0  # In a branch's node, it takes the place of the next two fields.
+    VALUE_BYTES_AT = 0
+    NODE_FLAGS_AT = 4
+    KEY_BYTES_AT = 6
     NODE_HEADER_BYTES = 8
     BRANCH_PAGE = 1
     LEAF_PAGE = 2
     OVERFLOW_NODE = 1
+
+cdef enum:
     TREE_DEPTH_MAX = 32  # LMDB's own limit. A corrupt tree can have a cycle.
     CACHE_LINE_BYTES = 64
     PREFETCHED_BYTES = 4096
@@ -76,7 +91,7 @@ cdef class MappedTrees:
     def floor(self, uint64_t root, bytes key not None):
         """Return the pair with the greatest key at or below `key`, or None to leave it to LMDB.
 
-        That also gets the table's last pair, which may have been followed by appends since.
+        The table's last pair is left to LMDB too, because rows may have been appended after it since the commit.
         """
         cdef const uint8_t *page
         cdef uint64_t number = root
@@ -104,16 +119,17 @@ cdef class MappedTrees:
         return page + start
 
     cdef inline uint64_t field(self, const uint8_t *page, uint64_t start, int size):
+        """Return the number of `size` bytes at an offset of a page."""
         return little_endian(self.within(page, start, size), size)
 
     cdef inline uint64_t node_at(self, const uint8_t *page, Py_ssize_t slot):
-        return self.field(page, PAGE_HEADER_BYTES + 2 * slot, 2)
+        return self.field(page, PAGE_HEADER_BYTES + SLOT_BYTES * slot, SLOT_BYTES)
 
     cdef inline uint64_t child_at(self, const uint8_t *page, Py_ssize_t slot):
-        return self.field(page, self.node_at(page, slot), 6)
+        return self.field(page, self.node_at(page, slot) + CHILD_PAGE_AT, 6)
 
     cdef inline Py_ssize_t slot_count(self, const uint8_t *page):
-        return (<Py_ssize_t>self.field(page, 12, 2) - PAGE_HEADER_BYTES) // 2
+        return (<Py_ssize_t>self.field(page, SLOTS_END_AT, 2) - PAGE_HEADER_BYTES) // SLOT_BYTES
 
     cdef inline int prefetch_page(self, uint64_t number) except -1:
         cdef const uint8_t *page = self.page_at(number)
@@ -124,7 +140,7 @@ cdef class MappedTrees:
 
     cdef inline Py_ssize_t compare(self, const uint8_t *page, Py_ssize_t slot, bytes key):
         """Return a number below, at or above 0 if a node's key is below, at or above `key`."""
-        cdef Py_ssize_t node = self.node_at(page, slot), size = self.field(page, node + 6, 2)
+        cdef Py_ssize_t node = self.node_at(page, slot), size = self.field(page, node + KEY_BYTES_AT, 2)
         cdef int order = memcmp(self.within(page, node + NODE_HEADER_BYTES, size), <char *>key, min(size, len(key)))
         return order or size - len(key)
 
@@ -138,8 +154,9 @@ cdef class MappedTrees:
 
     cdef bint is_leaf(self, const uint8_t *page, uint64_t number) except -1:
         """Verify the header of a tree's page, and return whether it is a leaf."""
-        cdef uint64_t kind = self.field(page, 10, 2)
-        expect(kind in (BRANCH_PAGE, LEAF_PAGE) and self.field(page, 0, 8) == number and self.slot_count(page) > 0)
+        cdef uint64_t kind = self.field(page, PAGE_FLAGS_AT, 2)
+        expect(kind in (BRANCH_PAGE, LEAF_PAGE) and self.slot_count(page) > 0)
+        expect(self.field(page, PAGE_NUMBER_AT, 8) == number)
         return kind == LEAF_PAGE
 
     cdef int collect(self, uint64_t number, bytes key, Py_ssize_t count, list found, int depth) except -1:
@@ -147,7 +164,9 @@ cdef class MappedTrees:
         cdef const uint8_t *page = self.page_at(number)
         cdef bint is_leaf = self.is_leaf(page, number)
         cdef Py_ssize_t slot, slots = self.slot_count(page), first = 0 if found else self.search(page, key)
-        expect(depth > 0 and (not is_leaf or len(found) > 0 or self.compare(page, first, key) == 0))
+        expect(depth > 0)
+        if is_leaf and not found:
+            expect(self.compare(page, first, key) == 0)  # A key that is absent here may have been appended since.
         for slot in range(first, slots):
             if len(found) >= count:
                 break
@@ -162,12 +181,14 @@ cdef class MappedTrees:
         return 0
 
     cdef bytes key(self, const uint8_t *page, uint64_t node):
-        cdef uint64_t size = self.field(page, node + 6, 2)
+        cdef uint64_t size = self.field(page, node + KEY_BYTES_AT, 2)
         return self.within(page, node + NODE_HEADER_BYTES, size)[:size]
 
     cdef bytes value(self, const uint8_t *page, uint64_t node):
-        cdef uint64_t size = self.field(page, node, 4), flags = self.field(page, node + 4, 2)
-        cdef uint64_t start = node + NODE_HEADER_BYTES + self.field(page, node + 6, 2)
+        """Return a copy of a leaf node's value. `within` leaves one that spans several pages to LMDB."""
+        cdef uint64_t size = self.field(page, node + VALUE_BYTES_AT, 4)
+        cdef uint64_t flags = self.field(page, node + NODE_FLAGS_AT, 2)
+        cdef uint64_t start = node + NODE_HEADER_BYTES + self.field(page, node + KEY_BYTES_AT, 2)
         if flags:
             expect(flags == OVERFLOW_NODE)
             page, start = self.page_at(self.field(page, start, 8)), PAGE_HEADER_BYTES

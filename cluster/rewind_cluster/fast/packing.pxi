@@ -2,6 +2,11 @@
 
 cdef enum:  # Part of the stored format, so they never change; see `rewind_node.storage.engine.journal`.
     SECTOR_BYTES = 512
+    JOURNAL_GENERATION_AT = 1
+    JOURNAL_NUMBER_AT = 9
+    JOURNAL_LENGTH_AT = 13
+    JOURNAL_CHECKSUM_AT = 17
+    JOURNAL_HEAD_CHECKSUM_AT = 21
     JOURNAL_HEAD_BYTES = 25
 
 
@@ -48,11 +53,11 @@ def pack_record(reference, tuple tags, checksum_of, uint64_t generation, uint32_
         return reference(generation, number, payload)
     cdef bytearray record = bytearray(sectors * SECTOR_BYTES)
     first_tag, tag = tags[generation % <uint64_t>len(tags)]
-    put_fixed(record, 1, 8, generation)
-    put_fixed(record, 9, 4, number)
-    put_fixed(record, 13, 4, len(payload))
-    put_fixed(record, 17, 4, checksum_of(payload))
-    put_fixed(record, 21, 4, checksum_of(record[:21]))
+    put_fixed(record, JOURNAL_GENERATION_AT, 8, generation)
+    put_fixed(record, JOURNAL_NUMBER_AT, 4, number)
+    put_fixed(record, JOURNAL_LENGTH_AT, 4, len(payload))
+    put_fixed(record, JOURNAL_CHECKSUM_AT, 4, checksum_of(payload))
+    put_fixed(record, JOURNAL_HEAD_CHECKSUM_AT, 4, checksum_of(record[:JOURNAL_HEAD_CHECKSUM_AT]))
     record[start : start + len(payload)] = payload
     for sector in range(1, sectors):
         record[JOURNAL_HEAD_BYTES + sector] = record[sector * SECTOR_BYTES]

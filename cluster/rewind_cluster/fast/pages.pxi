@@ -56,7 +56,7 @@ cdef class PageTrees(MappedTrees):
             self.skips_left = 0
 
     cpdef tuple missing(self, uint64_t root, bytes key, Py_ssize_t count, bint reverse):
-        """Return the last key of `count` rows from `key` on, or None if the table ends before, and their missing pages."""
+        """Return the last key of `count` rows from `key` on, None if the table ends first, and their missing pages."""
         cdef double now = monotonic_s()
         if now >= self.forget_at:
             self.forget_at = now + RECENT_S
@@ -93,7 +93,7 @@ cdef class PageTrees(MappedTrees):
             self.skips_left -= 1
             return wanted - 1
         self.visits_left -= 1
-        cdef bint is_branch = self.field(page, 10, 2) & BRANCH_PAGE
+        cdef bint is_branch = self.field(page, PAGE_FLAGS_AT, 2) & BRANCH_PAGE
         if depth < TREE_DEPTH_MAX:
             self.prefetch_page(number)
         count = self.slot_count(page)
@@ -112,9 +112,9 @@ cdef class PageTrees(MappedTrees):
             else:
                 node = self.node_at(page, slot)
                 wanted, self.last_leaf, self.last_node, self.leaf_depth = wanted - 1, page, node, depth
-                if self.field(page, node + 4, 2) & OVERFLOW_NODE:
-                    first = self.field(page, node + NODE_HEADER_BYTES + self.field(page, node + 6, 2), 6)
-                    value_bytes = self.field(page, node, 4)
+                if self.field(page, node + NODE_FLAGS_AT, 2) & OVERFLOW_NODE:
+                    first = self.field(page, node + NODE_HEADER_BYTES + self.field(page, node + KEY_BYTES_AT, 2), 6)
+                    value_bytes = self.field(page, node + VALUE_BYTES_AT, 4)
                     for each in range(first, first + 1 + (PAGE_HEADER_BYTES + value_bytes - 1) // self.page_bytes):
                         if not self.has(each) and len(self.found) >= MISSING_PAGES_MAX:
                             return -1

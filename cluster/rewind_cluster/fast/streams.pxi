@@ -1,13 +1,23 @@
 # Native reads of a stream, from the blocks of the index to the packed reply; see `rewind_node.partition.reads.chunks`.
+#
+# The stream index has a *row* for each append to a stream, which points to its record in the log. The newest rows are
+# in memory. The others are in *segments*: sorted runs of rows in the store, which are divided into *blocks*.
+# Begin with `packed_chunk`. If an `expect` fails, the Python reference does the whole read, and reports any corruption.
 
 import zlib
 
 cdef object long_crc32 = zlib.crc32  # For a whole block it is worth a Python call.
 
 cdef enum:  # Part of the stored format, so they never change; see `rewind_node.storage.index.stream_blocks`.
+    ROW_COUNT_AT = 0  # A block is a head, the next block's key suffix, the rows, their streams' names, and a seal.
+    FOLLOWING_BYTES_AT = 2
     BLOCK_HEAD_BYTES = 4
+    ROW_EVENTS_AT = 8  # A row begins with its first version.
+    ROW_INDEX_AT = 12
+    ROW_OFFSET_AT = 20
+    ROW_LENGTH_AT = 24
     ROW_BYTES = 28
-    SEAL_BYTES = 4
+    SEAL_BYTES = 4  # the checksum of key and value
 
 
 @cython.final
@@ -41,11 +51,12 @@ cdef class BlockCursor:
         return True
 
     cdef int open(self, bytes key, bytes value) except -1:
+        """Verify a block, and find the stream's rows in it."""
         cdef Py_ssize_t end = len(value) - SEAL_BYTES, count, place, name_end, last_at = 0, last_end = 0
         cdef int order = 0
         expect(end >= BLOCK_HEAD_BYTES and number_at(value, end, SEAL_BYTES) == long_crc32(value[:end], crc32(key)))
-        count = number_at(value, 0, 2)
-        self.start = self.stop = BLOCK_HEAD_BYTES + number_at(value, 2, 2)
+        count = number_at(value, ROW_COUNT_AT, 2)
+        self.start = self.stop = BLOCK_HEAD_BYTES + number_at(value, FOLLOWING_BYTES_AT, 2)
         self.value, self.following, place = value, value[BLOCK_HEAD_BYTES : self.start], self.start + count * ROW_BYTES
         for _ in range(count):
             expect(place <= end)
@@ -63,8 +74,9 @@ cdef class BlockCursor:
 
 
 cdef inline unpack_row(StreamRow, bytes data, Py_ssize_t at):
-    first_version, count, index = number_at(data, at, 8), number_at(data, at + 8, 4), number_at(data, at + 12, 8)
-    return new_tuple(StreamRow, (first_version, count, index, number_at(data, at + 20, 4), number_at(data, at + 24, 4)))
+    first_version, count = number_at(data, at, 8), number_at(data, at + ROW_EVENTS_AT, 4)
+    index, offset = number_at(data, at + ROW_INDEX_AT, 8), number_at(data, at + ROW_OFFSET_AT, 4)
+    return new_tuple(StreamRow, (first_version, count, index, offset, number_at(data, at + ROW_LENGTH_AT, 4)))
 
 
 def row_in(reference, StreamRow, table, engine, segment, name, version):
@@ -97,67 +109,92 @@ cdef class RestOfStream:
         self.count_max, self.bytes_left, self.expired_index = count_max, bytes_max, expired_index
 
     cdef int add(self, bytes data, Py_ssize_t start, Py_ssize_t stop) except -1:
+        """Add those of the packed rows in a slice that end above `after`. `head` becomes their last version."""
         cdef Py_ssize_t at
         for at from start <= at < stop by ROW_BYTES:
-            first, count, length = number_at(data, at, 8), number_at(data, at + 8, 4), number_at(data, at + 24, 4)
-            expect(1 <= first <= BASE_MAX and count > 0 and number_at(data, at + 12, 8) > self.expired_index)
+            first, count = number_at(data, at, 8), number_at(data, at + ROW_EVENTS_AT, 4)
+            length = number_at(data, at + ROW_LENGTH_AT, 4)
+            # Python reports a corrupt row, and skips an expired one.
+            expect(1 <= first <= BASE_MAX and count > 0 and number_at(data, at + ROW_INDEX_AT, 8) > self.expired_index)
             if len(self.packed) or first + count - 1 > self.after:
+                # Python judges a hole or an overlap. Only the first row may begin at or before `after`.
                 expect(first == self.head + 1 or (first <= self.head and not len(self.packed)))
                 self.head = first + count - 1
+                # Python ends a chunk before the stream's end.
                 expect(self.head - self.after <= self.count_max and length < self.bytes_left)
                 self.bytes_left -= length
                 append_slice(self.packed, data, at, at + ROW_BYTES)
         return 0
 
 
-def packed_chunk(
-    reference, Chunk, StreamRow, StoredRuns, NotCachedError, table, tuple steps, Py_ssize_t rows_max, cached_bytes_max,
-    store, index, context, str stream, after, count_max, bytes_max, reverse,
-):
+def packed_chunk(reference, given, store, index, context, str stream, after, count_max, bytes_max, reverse):
+    """Read a stream from above version `after` to its end. `given` has names from the reference's module."""
     cdef RestOfStream rest
-    cdef BlockCursor block = BlockCursor(store.engine, table, stream.encode())
-    cache, key, start, expired_index = index.cache, (index.partition, context, stream), after or 0, 0
-    read_rows, trim_chunk = steps
+    cache, key, start = index.cache, (index.partition, context, stream), after or 0
     try:
-        expect(not reverse and key not in cache.streams)
-        if context in index.deletions.contexts:
-            expired_index = index.deletions.watermark(context).index
-            expect(index.deletions.of(context, stream) is None and not (expired_index and start))
-        rest = RestOfStream(start, count_max, bytes_max, expired_index)
-        segments, in_memory = index.streams.sources(context, stream, start, count_max)
-        try:
-            for segment in segments:
-                block.seek(segment, start)
-                rest.add(block.value, block.start, block.stop)
-                while block.advance(segment):
-                    rest.add(block.value, block.start, block.stop)
-        except NotCachedError:
-            # The lookups name only a stream's first block in each segment, and the miss may be at a further one.
-            lookups = index.streams.lookups(context, stream, start, count_max)
-            expect(store.engine.cache.await_rows(lookups) or store.engine.cache.may_extend_wait())
-            raise
-        if 0 < len(rest.packed) <= rows_max * ROW_BYTES:
-            index.streams.keep_stored_rows(context, stream, bytes(rest.packed))
-        for each in in_memory:
-            rest.add(each, 0, len(each))
-        packed_rows = bytes(rest.packed)
-        rows = [unpack_row(StreamRow, packed_rows, at) for at in range(0, len(packed_rows), ROW_BYTES)]
-        expect(len(rows) > 0)
-        runs, numbered = StoredRuns(), zip(rows, range(len(rows), 0, -1))
-        try:
-            parts, left = read_rows(runs, store, index.partition, stream, numbered, 1, bytes_max)
-        except NotCachedError:
-            lookups = store.record_lookups(index.partition, rows, bytes_max)
-            expect(len(rows) <= rows_max and store.engine.cache.await_rows(lookups))
-            raise
-        chunk = new_tuple(Chunk, (parts, rest.head, False, runs.opened_bytes, 1, 1))
-        expect(left == 1 and trim_chunk(chunk, after, reverse=False) is chunk)
-    except (Unusual, TypeError, OverflowError):
-        pass
+        expect(not reverse and key not in cache.streams)  # Python reads in reverse, and continues a cached stream.
+        rest = RestOfStream(start, count_max, bytes_max, check_deletions(index.deletions, context, stream, start))
+        find_rows(given, store.engine, index.streams, context, stream, rest)
+        chunk = read_rows(given, store, index.partition, stream, rest, bytes_max)
+        expect(given.trim_chunk(chunk, after, reverse=False) is chunk)  # Python sends a large append in pieces.
+    except (Unusual, TypeError, OverflowError):  # The last two mean an argument that does not fit its C type.
+        pass  # The reference is called outside this handler, so that its errors are not chained to this one.
     else:
-        packed = pack(parts)
-        if cache.events_min <= rest.head - start and bytes_max > cached_bytes_max:
+        packed = pack(chunk.appends)
+        # This is `uses_cache` of `StreamReader.chunk`. The stream was not in the cache, so the read counts as a miss.
+        if cache.events_min <= rest.head - start and bytes_max > given.CACHED_STREAM_BYTES_MAX:
             cache.misses += 1
-            cache.put(key, parts, rest.head, packed)
+            cache.put(key, chunk.appends, rest.head, packed)
         return chunk, packed
     return reference(store, index, context, stream, after, count_max, bytes_max, reverse)
+
+
+cdef check_deletions(deletions, context, str stream, after):
+    """Expect that a stream has no deletions, and return the index of its context's last expired entry, or 0."""
+    if context not in deletions.contexts:
+        return 0
+    expect(deletions.of(context, stream) is None)  # Python hides deleted and erased events.
+    expired_index = deletions.watermark(context).index
+    # A reply names the first version that has not expired. Python searches for it, unless this read passes version 1.
+    expect(not expired_index or not after)
+    return expired_index
+
+
+cdef int find_rows(given, engine, streams, context, str stream, RestOfStream rest) except -1:
+    """Fill `rest` from a `StreamIndex`: first from its segments, the oldest first, and then from its memory."""
+    cdef BlockCursor block = BlockCursor(engine, given.STREAMS, stream.encode())
+    segments, in_memory = streams.sources(context, stream, rest.after, rest.count_max)
+    try:
+        for segment in segments:
+            block.seek(segment, rest.after)
+            rest.add(block.value, block.start, block.stop)
+            while block.advance(segment):
+                rest.add(block.value, block.start, block.stop)
+    except given.NotCachedError:
+        # The read waits for the disk, and then starts again. If it may wait no longer, Python tries a short chunk.
+        # The lookups name only a stream's first block in each segment, and the miss may be at a further one.
+        lookups = streams.lookups(context, stream, rest.after, rest.count_max)
+        expect(engine.cache.await_rows(lookups) or engine.cache.may_extend_wait())
+        raise
+    if 0 < len(rest.packed) // ROW_BYTES <= given.SHORT_CHUNK_PARTS_MIN:
+        streams.keep_stored_rows(context, stream, bytes(rest.packed))
+    for each in in_memory:
+        rest.add(each, 0, len(each))
+    return expect(len(rest.packed) > 0)  # Without a row the stream's version is unknown, so Python looks it up.
+
+
+cdef read_rows(given, store, partition, str stream, RestOfStream rest, bytes_max):
+    """Read from the log the appends that the rows of `rest` point to, and return them as a `Chunk`."""
+    packed_rows, StreamRow, runs = bytes(rest.packed), given.StreamRow, given.StoredRuns()
+    rows = [unpack_row(StreamRow, packed_rows, at) for at in range(0, len(packed_rows), ROW_BYTES)]
+    countdown = zip(rows, range(len(rows) - 1, -1, -1))  # Each row comes with the number of rows after it.
+    try:
+        parts, rows_left = given.read_parts(runs, store, partition, stream, countdown, 0, bytes_max)
+    except given.NotCachedError:
+        # A short stream waits for all its records at once. Otherwise Python returns those before the missing page.
+        lookups = store.record_lookups(partition, rows, bytes_max)
+        expect(len(rows) <= given.SHORT_CHUNK_PARTS_MIN and store.engine.cache.await_rows(lookups))
+        raise
+    expect(rows_left == 0)  # Python ends a chunk at `bytes_max`, to which decompression counts too.
+    # No more events follow, and none is missing from version 1 on.
+    return new_tuple(given.Chunk, (parts, rest.head, False, runs.opened_bytes, 1, 1))

@@ -355,6 +355,7 @@ def pack_rows(packed_rows: Sequence[bytes | bytearray], count: int | None = None
     return b"".join((msgpack.Packer().pack_array_header(len(packed_rows) if count is None else count), *packed_rows))
 
 
+# Short form: `Decoder.open_row` in `fast/rows.pxi`.
 def unpack_rows(frame: Frame, first: int, last: int) -> list[EventRow]:
     """Return rows whose positions are all within `first` to `last`, their shape verified but not their events."""
     try:

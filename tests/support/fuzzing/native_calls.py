@@ -55,15 +55,6 @@ class Filter:
 
 
 @dataclass
-class Ids:
-    taken: int = 0
-
-    def take(self) -> bytes:
-        self.taken += 1
-        return self.taken.to_bytes(ID_BYTES)
-
-
-@dataclass
 class Numbered:
     """A stand-in for `Append` with the fields that are read, and a `repr`."""
 
@@ -213,9 +204,7 @@ CALLS: dict[str, st.SearchStrategy[tuple[Any, ...]]] = {
     "split_items": st.tuples(some(st.binary() | st.binary(min_size=ROW.size))),
     "_set_fields": st.tuples(st.just(NewEvent("T", b"")), ODD, ODD, ODD, ODD, ODD),
     "_are_all": st.tuples(some(st.sampled_from([1, True, None])), st.sampled_from([int, type(None)])),
-    "_are_bare": st.tuples(some(NEW_EVENTS | st.just(NewEvent("T", b"", tags=["a"])), 2).map(tuple)),
     "_types_and_datas": st.tuples(some(NEW_EVENTS, 2).map(tuple)),
-    "only_event": st.tuples(NEW_EVENTS | some(NEW_EVENTS, 2) | ODD, st.just(Ids())),
     "check_stream": st.tuples(NAMES | ODD),
     "runs_of": st.tuples(appends()),
     "results_of": st.tuples(
@@ -269,9 +258,7 @@ USUAL: dict[str, tuple[Any, ...]] = {
     "split_items": ([b"a\0" + bytes(range(ROW.size))],),
     "_set_fields": (NewEvent("T", b""), "U", b"d", UUID(int=1), {}, ("t",)),
     "_are_all": ([1, 2], int),
-    "_are_bare": ((NewEvent("T", b"d"),),),
     "_types_and_datas": ((NewEvent("T", b"d"), NewEvent("U", b"")),),
-    "only_event": ([NewEvent("T", b"d")], Ids()),
     "check_stream": ("order-1",),
     "runs_of": ([Numbered(number, ("a", number, b"id", "T", b"d", None)) for number in (1, 2)],),
     "results_of": ([1, 5], 10, 20, None, 3, ORIGIN),
@@ -297,5 +284,4 @@ def at_limits(beyond: int) -> Iterator[tuple[str, tuple[Any, ...]]]:
     yield "read_part", (*stored(msgpack.packb(run), packed), "a", 1, 1)
     for kind, data in (("T" * (TYPE_BYTES_MAX + beyond), b""), ("T", b"d" * (DATA_BYTES_MAX + beyond))):
         yield "check_events", (pack_events(Events(bytes(ID_BYTES), [kind], [data], None)), 1)
-        yield "only_event", (NewEvent(kind, data), Ids())
         yield "_types_and_datas", ((NewEvent(kind, data),),)

@@ -113,6 +113,7 @@ class Connection:
         # The refusal code "founding" means that the node is still bootstrapping or joining its cluster.
         return self.refusal_code == "founding" and self.phase is not Phase.DOWN and not self.ready
 
+    # Short form: `upload`.
     def send(self, now_us: int, *frames: Frame) -> None:
         """Queue one message."""
         self.outbox.append(frames)
@@ -121,7 +122,9 @@ class Connection:
 
     def upload(self, now_us: int, frames: Sequence[Frame]) -> None:
         """Queue one message that may be large."""
-        self.send(now_us, *frames)
+        self.outbox.append(tuple(frames))  # This is `send`, without a call for each append.
+        if not self.waiting_since_us:
+            self.waiting_since_us = now_us
         self._uploaded_us = max(self._uploaded_us, now_us + sum(map(len, frames)) * HIDDEN_US_PER_BYTE)
 
     def send_oneway(self, *frames: Frame) -> None:

@@ -71,6 +71,7 @@ class Filter:
         """Return the types in the form that messages carry."""
         return None if self.types is None else list(self.types)
 
+    # Short form: `Decoder.verify_range` in `fast/rows.pxi`.
     def check(self, row: EventRow, events: Events) -> None:
         """Raise `ProtocolError` if a row has an event that `types` or `prefix` excludes."""
         if self.types is not None and not set(self.types).issuperset(events.types):
@@ -114,6 +115,7 @@ class EventList:
         return iter(self.items)
 
 
+# Short form: `Decoder.decode_row` in `fast/rows.pxi`.
 @native_fast_path(Event, ID_BYTES)
 def _make_events(partition: int, row: EventRow, events: Events) -> list[Event]:
     # Built-ins do the looping, because readers consume hundreds of thousands of events a second.

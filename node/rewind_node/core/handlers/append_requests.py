@@ -62,7 +62,7 @@ class AppendRequests:
         except ProtocolError as error:
             self._refuse_malformed(client.route, error)
 
-    # Short form: the start of `handle`.
+    # Short forms: the start of `handle`, and for a limited send epoch `SteadyAppender._has_obstacle`.
     def _submit(self, client: Client, batch: AppendBatch, runs: Sequence[AppendRun]) -> Sequence[AppendRun]:
         """Pass appends to their replica or refuse them, and return those that wait for the disk."""
         state = self._state

@@ -185,6 +185,7 @@ class Appender:
             return self._append_runs(send_epoch, runs, context, session)
         return ()
 
+    # Short form: `SteadyAppender._has_obstacle` leaves a context that is full or has a rate to this.
     def _append_runs(
         self, send_epoch: SendEpoch, runs: Sequence[AppendRun], context: ContextInfo, session: TailSession
     ) -> Sequence[AppendRun]:
@@ -258,6 +259,7 @@ class Appender:
         else:
             self._outbox.refuse(send_epoch, runs, (code, text), (Code.EPOCH, ""))
 
+    # Short form: `SteadyAppender.append_single`.
     def _accept_run(self, send_epoch: SendEpoch, run: AppendRun, context: ContextInfo, session: TailSession) -> bool:
         """Accept a run if all its sequence numbers are new and all its appends are valid; otherwise do nothing."""
         first = run.first_sequence
@@ -398,6 +400,7 @@ class Appender:
             client, context, single, head=head, expired=watermark.position if watermark else 0
         )
 
+    # Short form: `SteadyAppender.append_single`, which also adds to the context's counters.
     def _write(
         self, send_epoch: SendEpoch, run: AppendRun, context: int, session: TailSession, validated: ValidatedRun
     ) -> None:
@@ -491,6 +494,7 @@ class Appender:
 
     # 2. Proposing.
 
+    # Short form: `SteadyAppender.append_single`.
     def _draft(self, context: int) -> Draft:
         draft = self._drafts.get(context)
         if draft is None:
@@ -530,6 +534,7 @@ class Appender:
         self._uncommitted.track(entry, waiters or Waiters())
         return entry.index
 
+    # Short form: `SteadyAppender.propose_draft`.
     def _propose(self, draft: Draft, body: bytes, wall_us: int) -> Entry:
         timestamp = max(self._clock.read(wall_us), self._raft.log.last_timestamp + 1)
         count = draft.event_count

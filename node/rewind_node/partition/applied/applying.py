@@ -235,6 +235,7 @@ class EventIndex:
         self.applied = entry.index
         return applied
 
+    # Short form: `apply_records` in `fast/applying.pxi`.
     def apply_records(self, entry: Entry, records: Iterable[Record] | None, applied: Applied) -> None:
         """Do the part of `apply` that is for an entry of records that is not compacted."""
         event_offset = 0
@@ -250,6 +251,7 @@ class EventIndex:
         if event_offset:
             self.positions.add(entry.context, PositionRow(entry.first_position, event_offset, entry.index))
 
+    # Short forms: `read_single_appends` and `apply_records` in `fast/applying.pxi`.
     def _apply_run(self, entry: Entry, record: Record, event_offset: int, applied: Applied) -> int:
         """Apply a run of appends at event offset `event_offset` of its entry, and return the offset after it."""
         run = unpack_run(record.payload)

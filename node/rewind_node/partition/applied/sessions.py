@@ -164,7 +164,7 @@ class SessionTable:
             stored = islice(evicted_session.runs, len(evicted_session.runs) - evicted_session.unstored)
             self._deleted += [(evicted, run.first_sequence) for run in stored]
 
-    # Short form: the native `apply_records`.
+    # Short form: `settle` in `fast/applying.pxi`.
     def settle(self, run: SessionRun) -> SessionRun | None:
         """Record how a run of a session's appends ended and return it, or None if the session has been evicted.
 
@@ -201,6 +201,7 @@ class SessionTable:
         return put, deleted
 
 
+# Short form: `apply_records` in `fast/applying.pxi`.
 def appended_outcome(run: RecordBatch, entry: Entry, offset: int) -> SessionRun:
     """Return the outcome of a committed run of appends, which is in the record at `offset` of `entry`."""
     session, first_sequence, low, event_offset, streams, versions, counts, parts = run

@@ -202,6 +202,7 @@ class DeletionTable:
         """Return a stream's deletions, or None if it has none that matter."""
         return self.of_streams(context, (stream,)).get(stream)
 
+    # Short form: `RangeBuilder.deletions_of_part` in `fast/ranges.pxi`.
     def of_streams(self, context: int, streams: Iterable[str]) -> dict[str, StreamDeletions]:
         """Return the deletions of those streams that have any."""
         if not self.may_affect(context, self.watermark(context).index + 1):

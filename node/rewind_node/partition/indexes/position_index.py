@@ -38,7 +38,7 @@ class PositionIndex:
             position = self.known_heads[context] = self._store.position_head(self._partition, context)
         return position
 
-    # Short form: the native `apply_records`.
+    # Short form: `apply_records` in `fast/applying.pxi`.
     def add(self, context: int, row: PositionRow) -> None:
         """Add the row of an entry that has been applied."""
         self.known_heads[context] = row.first_position + row.count - 1

@@ -194,7 +194,7 @@ class StreamIndex:
         self._writing = None
         self.segments.close()
 
-    # Short form: the native `apply_records`.
+    # Short form: `add_row` in `fast/applying.pxi`.
     def add(self, context: int, run: RecordBatch, index: int, offset: int, length: int) -> None:
         """Add the rows of appends that are being applied; their record is at `offset` of entry `index`.
 
@@ -320,6 +320,7 @@ class StreamIndex:
         others = [each for each in dict.fromkeys(streams) if each not in fresh and each not in frozen]
         return self.segments.may_contain(context, [each for each in others if len(each.encode()) <= STREAM_BYTES_MAX])
 
+    # Short forms: `sources`, with `find_rows` in `fast/streams.pxi`.
     def rows(self, context: int, stream: str, after: int, *, reverse: bool, since: int = 0) -> Iterator[StreamRow]:
         """Yield a stream's rows, except those that have expired.
 

@@ -6,6 +6,7 @@ accepts, because it goes on after the last version that it got.
 
 from bisect import bisect_right
 from itertools import accumulate
+from types import SimpleNamespace
 
 from rewind_cluster.columns import pack_events, unpack_events
 from rewind_cluster.fast import native_fast_path
@@ -48,14 +49,17 @@ def trim_chunk(chunk: Chunk, after: int | None, *, reverse: bool) -> Chunk:
 
 
 @native_fast_path(
-    Chunk,
-    StreamRow,
-    StoredRuns,
-    NotCachedError,
-    STREAMS,
-    (read_parts, trim_chunk),
-    SHORT_CHUNK_PARTS_MIN,
-    CACHED_STREAM_BYTES_MAX,
+    SimpleNamespace(
+        Chunk=Chunk,
+        NotCachedError=NotCachedError,
+        StoredRuns=StoredRuns,
+        StreamRow=StreamRow,
+        read_parts=read_parts,
+        trim_chunk=trim_chunk,
+        CACHED_STREAM_BYTES_MAX=CACHED_STREAM_BYTES_MAX,
+        SHORT_CHUNK_PARTS_MIN=SHORT_CHUNK_PARTS_MIN,
+        STREAMS=STREAMS,
+    )
 )
 def packed_chunk(
     store: Store,
@@ -69,8 +73,8 @@ def packed_chunk(
 ) -> tuple[Chunk, Frame]:
     """Return the chunk that answers a read, and its packed parts.
 
-    The native version takes a command's read: forward to the end of a stream that is not in the stream cache, and has
-    nothing deleted, erased or expired.
+    The native version in `fast/streams.pxi` takes a command's read: forward to the end of a stream that is not in the
+    stream cache, and has nothing deleted, erased or expired.
     """
     reader = StreamReader(store, index)
     chunk = reader.chunk(context, stream, after, count_max, bytes_max, reverse=reverse, may_be_short=True)

@@ -32,6 +32,7 @@ def hide_in_part(part: ChunkRow, deletions: StreamDeletions) -> ChunkRow:
     return ChunkRow(first, part.position + skipped, part.timestamp + skipped, pack_events(erase(events, erased)))
 
 
+# Short forms: `RangeBuilder.apply_deletions` and `RangeBuilder.build_row` in `fast/ranges.pxi`.
 def hide_in_run(logged: LoggedRun, deletions: Mapping[str, StreamDeletions]) -> Iterator[LoggedRun | RemovedRun]:
     """Yield what readers see of a run: its remaining events as shorter runs, and the deleted positions between them."""
     if not any(deletions[stream].takes_events for stream in deletions.keys() & logged.run.streams):

@@ -92,6 +92,7 @@ class Range:
         """Return the rows as a message carries them."""
         return pack_rows([self.rows], self.row_count)
 
+    # Short form: `RangeBuilder.try_add` in `fast/ranges.pxi`.
     def try_add(self, row: tuple[int, bytes], limits: Limits) -> bool:
         """Add a row (event count, packed bytes) unless it exceeds the byte limit; return whether it was added."""
         count, packed = row
@@ -117,6 +118,7 @@ class Range:
         """Add to the range's cost."""
         self.cost += cost
 
+    # Short form: `RangeBuilder.has_ended` in `fast/ranges.pxi`.
     def is_full(self, limits: Limits) -> bool:
         """Whether any limit has been reached."""
         return self.events >= limits.count_max or len(self.rows) >= limits.bytes_max or self.cost >= limits.cost_max
@@ -148,6 +150,7 @@ class RangeRead:
             self.index.positions.rows(self.context, at, reverse=self.reverse) for at in [position]
         )
 
+    # Short form: `RangeBuilder.try_add` in `fast/ranges.pxi`.
     def add_entry(self, row: PositionRow) -> bool:
         """Add the matching events of an index row's entry, and return whether the range may go on."""
         found, expected = self.found, self.next_position
@@ -342,6 +345,7 @@ class RangeReader:
                 low = row.last_position
         return low
 
+    # Short form: `RangeBuilder.add_run` in `fast/ranges.pxi`.
     def _visible_runs(self, index: EventIndex, context: int, row: PositionRow) -> tuple[Runs, int]:
         compacted = index.streams.segments.compacted
         runs, cost = self._runs(index.partition, context, row, compacted)
@@ -406,6 +410,7 @@ def _hole(index: EventIndex, context: int, position: int) -> DamagedError:
     return DamagedError(f"context {context} has a hole at position {position} of partition {index.partition}")
 
 
+# Short form: `RangeBuilder.apply_deletions` in `fast/ranges.pxi`.
 def _hide(index: EventIndex, context: int, runs: Runs, cost: int) -> tuple[Runs, int]:
     """Return an entry's runs without the deleted and erased events, and the read cost including that work."""
     logged_runs = [each for each in runs if isinstance(each, LoggedRun)]
@@ -419,6 +424,7 @@ def _hide(index: EventIndex, context: int, runs: Runs, cost: int) -> tuple[Runs,
     return visible, cost + sum(len(each.events) for each in logged_runs)
 
 
+# Short forms: `RangeBuilder.add_run` and `RangeBuilder.try_add` in `fast/ranges.pxi`.
 def _add_matches(found: Range, runs: Runs, selection: Selection, limits: Limits, *, reverse: bool) -> bool:
     """Add the matching events of an entry's runs; return False if the range must end within the entry."""
     for logged in readable_runs(runs, found.through, found.charge, reverse=reverse):
@@ -446,6 +452,7 @@ def _add_matches(found: Range, runs: Runs, selection: Selection, limits: Limits,
     return True
 
 
+# Short forms: `RangeBuilder.read_entry` and `RangeBuilder.read_runs` in `fast/ranges.pxi`.
 def _unpack(data: bytes, context: int, row: PositionRow) -> Runs:
     """Return an entry's runs, verified against its row and against each other.
 
@@ -484,6 +491,7 @@ def _unpack(data: bytes, context: int, row: PositionRow) -> Runs:
     return runs
 
 
+# Short form: `RangeBuilder.read_sparse_runs` in `fast/ranges.pxi`.
 def _unpack_sparse(entry: Entry, offsets: Sequence[int]) -> Runs:
     """Return the runs of a split entry with holes. Each spans the holes before it, and the last also those after it.
 

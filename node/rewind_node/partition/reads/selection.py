@@ -44,6 +44,7 @@ class LoggedRun:
         """The position of its last event."""
         return self.position + self.run.event_count - 1
 
+    # Short form: `RangeBuilder.copy_row` in `fast/ranges.pxi`.
     @property
     def whole(self) -> bytes:
         """The packed row of all its events, built once for all readers."""
@@ -79,6 +80,7 @@ class SparseRun(LoggedRun):
         """The last position that it spans."""
         return self.position + self.length - 1
 
+    # Short form: `RangeBuilder.build_row` in `fast/ranges.pxi`.
     @property
     def whole(self) -> bytes:
         """The packed row of all its events, built once for all readers."""
@@ -145,6 +147,7 @@ class Selection:
             raise TooLargeError(f"a filter of {len(types)} types is over the limit of {TYPES_MAX}")
         return cls.of(Query([MatchRow(tuple(map(check_type_name, types)), ())]), prefix)
 
+    # Short forms: `RangeBuilder.add_run` and `RangeBuilder.is_match` in `fast/ranges.pxi`.
     def pick(self, logged: LoggedRun, first: int, last: int, charge: Callable[[int], None]) -> tuple[int, bytes] | None:
         """Return the count and packed row of a run's matching events within positions `first` to `last`, or None.
 
@@ -225,6 +228,7 @@ def streams_and_versions(run: RecordBatch) -> tuple[list[str], list[int]]:
     return _per_event(list(run.streams), run), [first + step for first, length in pairs for step in range(length)]
 
 
+# Short form: `RangeBuilder.build_row` in `fast/ranges.pxi`.
 def _partial_row(logged: LoggedRun, count: int, numbers: list[int] | range) -> EventRow:
     """Return the row of some of a run's events."""
     events = _events_of(logged, count)

@@ -64,6 +64,7 @@ class Chunk(NamedTuple):
     truncated: int = 1
 
 
+# Short forms: `seek_record` and `cut_part` in `fast/parts.pxi`.
 class StoredRun:
     """A record of appends, verified and unpacked: the parts of one stream are often found in one record."""
 
@@ -92,6 +93,7 @@ class StoredRun:
         return ChunkRow(first_version, self._position + start, self._timestamp + start, packed)
 
 
+# Short form: `search_record` in `fast/parts.pxi`.
 class PartialEntry:
     """A compacted entry, verified, with its parts by stream and last version. Truncation moves only a part's start."""
 
@@ -135,6 +137,7 @@ class StoredRuns:
         self._runs: dict[tuple[int, int], StoredRun | None] = {}
         self._partial: tuple[int, PartialEntry] | None = None  # the last one opened, with its index
 
+    # Short form: `read_parts` in `fast/parts.pxi`.
     def part(self, store: Store, partition: int, stream: str, row: StreamRow) -> ChunkRow:
         """Return the append that an index row leads to, verified. It lacks any events that compaction has removed."""
         first_version, event_count, index, offset, length = row
@@ -186,6 +189,7 @@ def read_parts(
     return parts, remaining
 
 
+# Short form: `read_parts` in `fast/parts.pxi`.
 def _after_holes(part: ChunkRow, data: bytes) -> ChunkRow:
     """Return a part of a split entry with its true position and timestamp, which its record does not have."""
     holes = count_holes_before(data, part.position)
@@ -240,7 +244,7 @@ class StreamReader:
         self._index = index
         self._partition = index.partition
 
-    # Short form: `cached_chunk`.
+    # Short forms: `cached_chunk`, and `packed_chunk` in `fast/streams.pxi`.
     def chunk(
         self,
         context: int,
@@ -296,6 +300,7 @@ class StreamReader:
         truncated = 1 if deletions is None else deletions.first_version
         return Chunk(cached + appends, head, remaining > 0, opened_bytes, first, truncated)
 
+    # Short form: `read_rows` in `fast/streams.pxi`.
     def _read_rows(
         self,
         stream: str,
@@ -356,12 +361,14 @@ class StreamReader:
         part = read_part(data, offset, length, stream, first_version, event_count)
         return index.cache.advance(key, after, [part], head), head, length
 
+    # Short form: `check_deletions` in `fast/streams.pxi`.
     def _remaining(self, context: int, stream: str, head: int) -> tuple[int, StreamDeletions | None]:
         """Return the first version of a stream that is neither deleted nor expired, and the stream's deletions."""
         deletions = self._index.deletions.of(context, stream)
         lowest = 1 if deletions is None else deletions.first_version
         return self._index.streams.first_version(context, stream, lowest, head), deletions
 
+    # Short form: `RestOfStream.add` in `fast/streams.pxi`.
     def _rows(
         self, context: int, stream: str, start: int, lowest: int, head: int, *, reverse: bool
     ) -> Iterator[tuple[StreamRow, int]]:

@@ -74,12 +74,13 @@ class _Contexts(threading.local):
 _contexts = _Contexts()
 
 
-# This and `plain_size` are repeated by `frame_size` in `fast/frames.pxi`.
+# Short form: `frame_size` in `fast/frames.pxi`.
 def is_compressed(value: bytes) -> bool:
     """Return whether a stored value of a log or of `pieces` is compressed."""
     return value[-2:] == TRAILER and value[:5] in FRAME_STARTS
 
 
+# Short form: `frame_size` in `fast/frames.pxi`.
 def plain_size(value: bytes) -> int:
     """Return the size that a stored value has when it is read, without decompressing it."""
     if value and value[0] == FIRST_BYTE and is_compressed(value):
@@ -115,6 +116,7 @@ class Compression:
         """Whether the next write is compressed."""
         return self.is_on or self._is_rewriting
 
+    # Short forms: `RangeBuilder.decoded` in `fast/ranges.pxi`, and `read_parts` in `fast/parts.pxi`.
     def decode(self, table: str, value: bytes) -> bytes:
         """Return a stored value as it was written."""
         if is_compressed(value) and table.startswith(COMPRESSED_TABLES) and (plain := open_frame(value)):

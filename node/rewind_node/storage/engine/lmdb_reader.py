@@ -93,6 +93,7 @@ class LmdbReader:
         """Open the environment in directory `path` for reading only. No other process may write to it meanwhile."""
         return cls(open_environment(path, readonly=True, create=False))
 
+    # Short form: `CheckedGet.get` in `fast/pages.pxi`.
     def get(self, table: str, key: bytes, stored: bool = False) -> bytes | None:
         """Return the value of `key`, or None."""
         try:

@@ -149,6 +149,7 @@ class StreamSegments:
         for segment in self.candidates(context, name)[:count_max]:  # Each has at least one event.
             yield layout.STREAMS, segment.key + row_key(name, after), 1, True
 
+    # Short form: `find_rows` in `fast/streams.pxi`.
     def _rows_forward(self, segment: Segment, name: bytes, after: int) -> Iterator[Iterable[StreamRow]]:
         blocks = self._blocks(segment)
         found: tuple[bytes, Block] | None = blocks.holding(row_key(name, after))

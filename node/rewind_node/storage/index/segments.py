@@ -86,6 +86,7 @@ class Blocks:
         """Return the first block and its key."""
         return self._get(self._segment)
 
+    # Short form: `BlockCursor.seek` in `fast/streams.pxi`.
     def holding(self, suffix: bytes) -> tuple[bytes, Block]:
         """Return the key and the block in which the row with key suffix `suffix` would be."""
         pair = self._engine.floor(layout.STREAMS, self._segment + suffix)
@@ -96,6 +97,7 @@ class Blocks:
             raise self._missing(self._segment + block.following)
         return pair[0], block
 
+    # Short form: `BlockCursor.advance` in `fast/streams.pxi`.
     def after(self, block: Block) -> tuple[bytes, Block] | None:
         """Return the block that follows, and its key, or None."""
         return self._get(self._segment + block.following) if block.following else None

@@ -52,6 +52,7 @@ _MIXER_SHIFT = 15
 new_row = partial(tuple.__new__, StreamRow)  # Like `StreamRow._make`, but without the cost of a Python call.
 
 
+# Short form: `filter_bits` in `fast/index.pxi`.
 def _pattern(number: int) -> int:
     """Return a word with up to four bits set, at positions taken from the high bits of `number * _SPREAD`."""
     product = number * _SPREAD
@@ -114,6 +115,7 @@ def key_of(name: bytes, row: bytes) -> bytes:
     return name + b"\x00" + row[:_VERSION_BYTES]
 
 
+# Short form: `BlockCursor.open` in `fast/streams.pxi`.
 class Block:
     """A decoded block. Creating one verifies it, and raises `DamagedError` on corruption."""
 
@@ -232,6 +234,7 @@ class StreamFilter:
         return cls(_little_endian(words))
 
 
+# Short form: `FilterWords.may_hold` in `fast/ranges.pxi`.
 @native_implementation()
 def suspects(filters: Iterable[StreamFilter], checksums: Sequence[int]) -> list[tuple[int, int]]:
     """Return (filter index, stream index) for each filter that may hold a stream.

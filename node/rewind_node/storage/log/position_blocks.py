@@ -62,6 +62,7 @@ def _offsets(rows: Sequence[PositionRow]) -> list[int]:
     return offsets
 
 
+# Short form: `unpack_positions` in `fast/ranges.pxi`.
 @native_fast_path(PositionRow)
 def unpack_positions(first: int, last: int, key: bytes, value: bytes) -> list[PositionRow]:
     """Return a block's rows that hold any of the positions `first` to `last`, or raise `DamagedError`."""

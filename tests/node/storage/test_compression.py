@@ -232,6 +232,18 @@ def test_pieces_that_shrink_to_under_half_a_page_share_pages_also_after_a_rewrit
         assert engine._page_count(PIECES) < 0.6 * engine.count(PIECES)
 
 
+def test_a_rewrite_of_compressed_batches_takes_hardly_more_pages_of_the_log(tmp_path, log):
+    entries = [log.entry(Random(1).randbytes(1700).ljust(PIECE_BYTES)) for _ in range(60)]
+    with opened(tmp_path, is_on=True) as directory:
+        directory.store.append_entries(1, entries)
+        before = directory.engine._page_count(LOG)
+
+        directory.store.rewrite_entries(1, entries[5:-5])
+
+        assert directory.engine._page_count(LOG) <= 1.1 * before
+        assert_has(directory.store, entries)
+
+
 def test_any_flipped_bit_of_a_frame_is_found_or_changes_nothing(log):
     entry, coder = log.entry(TEXT * 3), Compression(PIECE_BYTES)
     (stored,) = encoded(entry.data)

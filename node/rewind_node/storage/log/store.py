@@ -60,6 +60,7 @@ from rewind_node.storage.log.log_pieces import (
     put_pieces,
     read_slice,
     reassemble,
+    rows_to_rewrite,
     size_of,
 )
 from rewind_node.storage.log.stored_terms import StoredTerms
@@ -421,8 +422,7 @@ class Store:
             # A single row is simply overwritten.
             if first < last:
                 self.engine.delete_range(table, U64.pack(first), U64.pack(last + 1))
-            size = PIECE_BYTES if self._in_pieces else None
-            self.engine.put(table, [(U64.pack(entry.index), entry.data[:size]) for entry in entries])
+            self.engine.put(table, rows_to_rewrite(self.engine, entries, PIECE_BYTES if self._in_pieces else None))
             if self._in_pieces:
                 delete_pieces(self.engine, partition, first, last)
                 for entry in entries:

@@ -271,10 +271,10 @@ def demo(file: Path | None, save_events: Path | str | None) -> int:
     metavar="TEXT",
     help="Print only where the files have this text, also in compressed rows and free pages. The node may be running.",
 )
-def dump(data_dir: Path, text: str | None) -> None:
+def dump(data_dir: Path, text: str | None) -> int:
     """Print what a data directory holds, one JSON object per line. The node must not be running.
 
-    Exits with 7 if it finds corruption.
+    Exits with 7 if it finds corruption, and with 1 if --search finds its text.
     """
     from rewind_node.tools.dump.dump import dump as dump_directory  # noqa: PLC0415 - see the module's docstring
     from rewind_node.tools.dump.search import TEXT_BYTES_MAX, search  # noqa: PLC0415
@@ -283,9 +283,10 @@ def dump(data_dir: Path, text: str | None) -> None:
     if text is not None:
         if not 0 < len(wanted := os.fsencode(text)) <= TEXT_BYTES_MAX:
             raise click.UsageError(f"--search takes a text of 1 to {TEXT_BYTES_MAX} bytes, such as a name or an ID")
-        search(data_dir, wanted, write)
-    elif count := dump_directory(data_dir, (lambda line: write(escape_json(line))) if sys.stdout.isatty() else write):
+        return 1 if search(data_dir, wanted, write) else 0
+    if count := dump_directory(data_dir, (lambda line: write(escape_json(line))) if sys.stdout.isatty() else write):
         raise StorageFailedError(f"{data_dir} is corrupt; see the lines of the kind `damage`, {count} in all")
+    return 0
 
 
 def execute(arguments: Sequence[str]) -> int:

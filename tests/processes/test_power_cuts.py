@@ -57,7 +57,7 @@ def restart(nodes, stop, program=PROGRAM):
 def test_three_nodes_keep_every_event_from_their_first_start_through_defragmentations_and_restarts(trial):
     def stores_name(*, is_compressed):
         store.append("person", rewind.NewEvent("Registered", NAME * 9))
-        found = succeed("dump", trial.disk.path / "n1", "--search", NAME.decode(), program=execute)
+        found = command("dump", trial.disk.path / "n1", "--search", NAME.decode(), program=execute).out
         return is_compressed in {json.loads(line).get("compressed") for line in found.splitlines()}
 
     with trial.nodes(trial.disk.path, 3) as nodes, ThreadPoolExecutor() as pool:

@@ -29,7 +29,7 @@ def directory(tmp_path):
 def matches(path):
     result = command("dump", path, "--search", WORD, program=execute)
     *lines, totals = map(json.loads, result.out.splitlines())
-    assert (result.code, totals["kind"], totals["matches"]) == (0, "searched", len(lines))
+    assert (result.code, totals["kind"], totals["matches"]) == (1 if lines else 0, "searched", len(lines))
     return [(Path(line["file"]).name, line["compressed"]) for line in lines]
 
 
@@ -58,22 +58,24 @@ def test_a_match_at_the_end_of_a_chunk_counts_once_also_behind_a_link(directory,
     (tmp_path / "shard-0.defrag").mkdir()
     (tmp_path / "volume").mkdir()
     (tmp_path / "shard-0").symlink_to("volume")
-    (tmp_path / "shard-0" / "plain").write_bytes(bytes(4096 - before_end) + WORD.encode())
+    (tmp_path / "shard-0" / "data.mdb").write_bytes(bytes(4096 - before_end) + WORD.encode())
     (tmp_path / "shard-0.defrag" / "framed").write_bytes(bytes(4096 - before_end) + frame + frame[:99])
 
-    assert matches(tmp_path) == [("plain", False), ("framed", True)]
+    assert matches(tmp_path) == [("data.mdb", False), ("framed", True)]
 
 
 def test_a_search_that_could_miss_something_fails(directory, tmp_path, monkeypatch):
     def refusal(path, text):
         result = command("dump", path, "--search", text, program=execute)
-        assert (bool(result.code), result.out) == (True, "")
+        assert (result.code > 1, result.out) == (True, "")
         return result.err
 
     def unreadable(file):
         raise OSError(errno.EIO, "Input/output error", file)
 
     assert "holds no data of a node" in refusal(tmp_path, WORD)
+    (tmp_path / "shard-0").mkdir()
+    assert "its volume is mounted" in refusal(tmp_path, WORD)
     assert all("1 to 1024 bytes" in refusal(directory.path, text) for text in ("", "x" * 1025))
     monkeypatch.setattr(search, "contents", unreadable)
     assert "data.mdb cannot be read" in refusal(directory.path, WORD)

@@ -19,6 +19,7 @@ from rewind_node.storage.base.compression import FRAME_STARTS, PLAIN_BYTES_MAX, 
 from rewind_node.storage.base.errors import StorageFailedError
 from rewind_node.storage.data_directory import SHARD
 from rewind_node.storage.engine.journal import JOURNAL_BYTES, JOURNAL_FILE, without_tags
+from rewind_node.storage.engine.lmdb_reader import DATA_FILE
 
 CHUNK_BYTES = 4 * JOURNAL_BYTES  # A journal is one chunk, so that none of its records is cut.
 OVERLAP_BYTES = PLAIN_BYTES_MAX  # No frame is longer.
@@ -48,8 +49,11 @@ def contents(file: Path) -> Iterator[Content]:
             offset = opened.seek(offset + CHUNK_BYTES)
 
 
-def search(path: Path, text: bytes, write: Callable[[str], object]) -> None:
-    """Pass the lines for the data directory `path` to `write`. Raises `StorageFailedError` if a file is unreadable."""
+def search(path: Path, text: bytes, write: Callable[[str], object]) -> int:
+    """Pass the lines for the data directory `path` to `write`, and return the number of matches.
+
+    Raises `StorageFailedError` if the database is missing, or a file is unreadable.
+    """
     totals = dict.fromkeys(("files", "bytes", "frames", "matches"), 0)
     for file, (offset, data, size, is_compressed) in _contents_of_node(path):
         totals["frames"] += is_compressed
@@ -62,12 +66,16 @@ def search(path: Path, text: bytes, write: Callable[[str], object]) -> None:
             place = {"file": str(file), "offset": offset if is_compressed else offset + at}
             write(json.dumps({"kind": "match", **place, "compressed": is_compressed}) + "\n")
     write(json.dumps({"kind": "searched", **totals}) + "\n")
+    return totals["matches"]
 
 
 def _contents_of_node(path: Path) -> Iterator[tuple[Path, Content]]:
     try:
-        if not (path / SHARD).is_dir():
-            raise StorageFailedError(f"{path} holds no data of a node; name the directory given as its data directory")
+        if not (path / SHARD / DATA_FILE).is_file():
+            raise StorageFailedError(
+                f"{path} holds no data of a node, because {SHARD}/{DATA_FILE} is missing; name the directory given as "
+                "its data directory, and check that its volume is mounted"
+            )
         for each in sorted(path.iterdir()):
             if each.name.startswith(SHARD):
                 yield from _contents_below(each)

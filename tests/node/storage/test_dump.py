@@ -16,7 +16,7 @@ from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.entry import HEADER_BYTES, Entry, EntryKind
 from rewind_cluster.records import Marking, RecordBatch, RecordKind, Refusal, pack_record, pack_refusal, pack_run
 from rewind_node.storage.base.errors import DataDirectoryInUseError, StorageFailedError, UnknownFormatError
-from rewind_node.storage.base.layout import format_row
+from rewind_node.storage.base.layout import CONTEXT_KEY, INDEX_TABLES, format_row
 from rewind_node.storage.data_directory import FORMAT_VERSION, DataDirectory, init_or_check_format
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.engine.lmdb_reader import LmdbReader
@@ -94,6 +94,14 @@ def damage_page_of(directory: Path, row: bytes) -> None:
 
 def flipped(data: bytes, place: int) -> bytes:
     return data[:place] + bytes((data[place] ^ 1,)) + data[place + 1 :]
+
+
+def test_the_rows_of_every_index_table_are_verified(directory: Path) -> None:
+    key = CONTEXT_KEY.pack(1, 9)
+    for table in INDEX_TABLES:
+        change(directory, table, key, b"without a checksum")
+
+    assert damage_in(lines_of(directory)) == [(1, table, key.hex()) for table in INDEX_TABLES]
 
 
 def test_a_dump_reports_state_and_entries(directory: Path, entries: list[Entry]) -> None:

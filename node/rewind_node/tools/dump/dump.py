@@ -44,16 +44,15 @@ Line = dict[str, Any]
 DAMAGE_FIELD = '"kind": "damage"'  # No name can contain this text, because JSON escapes its quotes.
 LATER_TABLES = (layout.MARKS, layout.SNAPSHOTS, layout.DELETIONS, layout.SIZES)  # Data of earlier releases lacks these.
 
-UNPACK: dict[str, Callable[[bytes, bytes], object]] = {  # Unpacking an index row also verifies it.
+# Unpacking an index row also verifies it. In the tables that are not named here, only its checksum is verified.
+UNPACK: dict[str, Callable[[bytes, bytes], object]] = {
+    **{table: partial(layout.unseal, table) for table in layout.INDEX_TABLES},
     layout.STREAMS: Block,
-    layout.FILTERS: partial(layout.unseal, layout.FILTERS),
-    layout.SEGMENTS: partial(layout.unseal, layout.SEGMENTS),
     layout.POSITIONS: position_blocks.unpack_block,
     layout.SESSIONS: layout.unpack_session_run,
     layout.GROUPS: layout.unpack_group,
     layout.MARKS: layout.unpack_mark,
     layout.SNAPSHOTS: layout.unpack_snapshot,
-    layout.DELETIONS: partial(layout.unseal, layout.DELETIONS),
 }
 
 

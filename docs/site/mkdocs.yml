@@ -148,6 +148,7 @@ nav:
           - internals/cluster.md
           - internals/raft.md
           - internals/placement.md
+          - internals/native.md
       - The client:
           - internals/client.md
           - internals/consumers.md

@@ -280,3 +280,13 @@ def test_each_short_form_that_a_comment_names_exists():
 
     assert len(marks) > 50
     assert missing == []
+
+
+def test_each_folder_of_unit_tests_has_the_name_of_a_source_folder():
+    without_source = set()
+    for package in map(Path, PACKAGES):
+        tests = ROOT / "tests" / package.parent
+        folders = {path.parent.relative_to(tests) for path in tests.rglob("test_*.py")}
+        without_source |= {str(package.parent / each) for each in folders if not (ROOT / package / each).is_dir()}
+
+    assert without_source == {"client/stores", "node/tags", "node/tools/recover"}  # `tests/README.md` says why.

@@ -1,4 +1,4 @@
-"""Clusters of the node core on simulated time."""
+"""Clusters of the node core on simulated time, and the events and entries that tests store."""
 
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 import structlog
 from node_cores.cluster import Cluster, events_named, places
+from node_storage.engines import Log
 
 
 @pytest.fixture
@@ -39,3 +40,8 @@ def named() -> Callable[..., bytes]:
 def places_of() -> Callable[[list[Any]], list[list[int]]]:
     """Return the function that takes version and position out of an answer."""
     return places
+
+
+@pytest.fixture
+def log() -> Log:
+    return Log()

@@ -44,9 +44,9 @@ SHARES = {  # A file's own entry overrides that of its folder.
     "client/bench/test_bench_command.py": Share.NOTHING,
     "client/bench/test_bench_texts.py": Share.NOTHING,
     "client/bench/test_chart.py": Share.NOTHING,
-    "client/sql/test_arrow.py": Share.NOTHING,
-    "client/sql/test_guide.py": Share.NOTHING,
-    "client/sql/test_parquet.py": Share.NOTHING,
+    "client/cli/sql/test_arrow.py": Share.NOTHING,
+    "client/cli/sql/test_guide.py": Share.NOTHING,
+    "client/cli/sql/test_parquet.py": Share.NOTHING,
     # Nearly all of their tests start programs or clusters.
     "client/cli/test_groups.py": Share.FIRST_TEST,
     "client/cli/test_program.py": Share.FIRST_TEST,
@@ -55,6 +55,8 @@ SHARES = {  # A file's own entry overrides that of its folder.
     "client/eventsourcing/test_eventsourcing.py": Share.NOTHING,
     "node/core/handlers/test_operations.py": Share.FIRST_TEST,
     "node/health/test_health.py": Share.FIRST_TEST,
+    "node/maintenance/test_gone_before.py": Share.FIRST_TEST,
+    "node/maintenance/test_throttle.py": Share.FIRST_TEST,
     "node/placement": Share.FIRST_TEST,
     # Its second cases are those of the asyncio client.
     "client/stores/test_stores.py": Share.EVERYTHING,

@@ -1,4 +1,4 @@
-// The tests import the installed tarball. tests/gateway/typescript_package.py starts the nodes and the gateways.
+// The tests import the installed tarball. tests/client/gateway/typescript_package.py starts the nodes and the gateways.
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";

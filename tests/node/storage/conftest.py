@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from node_storage.engines import SMALL_MAP_BYTES, LmdbMachine, Log, Machine, MemoryMachine
+from node_storage.engines import SMALL_MAP_BYTES, LmdbMachine, Machine, MemoryMachine
 
 from rewind_node.storage.base.tables import Tables
 from rewind_node.storage.log.store import Store
@@ -30,8 +30,3 @@ def store(machine: Machine) -> Store:
     store.create_partition(1)
     store.commit()
     return store
-
-
-@pytest.fixture
-def log() -> Log:
-    return Log()

@@ -16,7 +16,7 @@ from rewind_node.state.in_sync import InSyncReplicas
 
 BULK = "node/network/test_bulk_monitor.py"
 ELECTIONS = "cluster/raft/test_slow_elections.py"
-CLIENT_LINKS = "client/core/test_slow_links.py"
+CLIENT_LINKS = "client/core/base/test_slow_links.py"
 SOCKETS = "client/engine/test_sockets.py"
 
 SHOWN_BY_TEST: dict[str, tuple[str, str]] = {}
@@ -168,7 +168,7 @@ PLANTS = (
             + elif message.fresh and not replica.leading:
             """,
         ),
-        "node/partition/test_leader_reads.py",
+        "node/partition/reads/test_leader_reads.py",
         "test_a_restarted_leader_refuses_a_read_that_is_only_for_the_leader",
     ),
     _plant(

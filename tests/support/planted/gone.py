@@ -1,4 +1,4 @@
-"""Bugs of `gone_before`. The scripts in `tests/node/placement/test_gone_before.py` find them."""
+"""Bugs of `gone_before`. The scripts in `tests/node/maintenance/test_gone_before.py` find them."""
 
 from planted.plant import Change, Plant
 from rewind_node.maintenance import deletion_progress

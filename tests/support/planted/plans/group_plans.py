@@ -79,7 +79,7 @@ SHOWN_BY = {
 # A settlement must reach a new leader in the few milliseconds before it has applied its log. No plan is that exact.
 SHOWN_BY_TEST = {
     "claim not applied yet taken for over": (
-        "node/partition/test_groups.py",
+        "node/partition/groups/test_groups.py",
         "test_a_claim_that_is_unapplied_after_an_election_is_not_treated_as_ended",
     ),
 }

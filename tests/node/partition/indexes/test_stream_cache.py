@@ -1,6 +1,7 @@
 """The stream cache: its limit, and the moments at which a node drops what it has cached.
 
-`test_index_under_deletion.py` compares cached reads with a model, and `test_reader.py` has corrupt indexes.
+`test_index_under_deletion.py` compares cached reads with a model.
+`tests/node/partition/reads/test_stream_reader.py` has corrupt indexes.
 """
 
 import tracemalloc

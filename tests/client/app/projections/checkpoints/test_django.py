@@ -196,7 +196,7 @@ def test_a_connection_that_the_server_has_closed_is_replaced(store, server, line
 
 @pytest.mark.usefixtures("lines")
 def test_the_example_of_the_manual_runs(store):
-    page = (Path(__file__).parents[3] / "docs/develop/django.md").read_text("utf-8")
+    page = (Path(__file__).parents[5] / "docs/develop/django.md").read_text("utf-8")
     created = []
     order = SimpleNamespace(objects=SimpleNamespace(create=lambda **fields: created.append(fields)))
     names = {"store": store, "codec": CODEC, "Order": order, "Placed": Added}

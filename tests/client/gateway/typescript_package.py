@@ -25,7 +25,7 @@ from rewind_node.tools.local.demo import free_port_base
 
 pytestmark = pytest.mark.timeout(900)
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/develop/typescript.md").read_text("utf-8")
 SHOWN_URL = "http://127.0.0.1:7073"
 STRICT = "--strict --exactOptionalPropertyTypes --noEmit --target es2022 --module nodenext --types node"

@@ -103,7 +103,7 @@ def test_a_projection_that_has_seen_its_checkpoint_misses_it_among_others(store,
 
 
 def test_the_manual_keeps_alembic_from_dropping_the_checkpoints(make, tmp_path):
-    page = (Path(__file__).parents[3] / "docs/develop/projections.md").read_text("utf-8")
+    page = (Path(__file__).parents[4] / "docs/develop/projections.md").read_text("utf-8")
     recipe = {}
     exec(re.search(r'title="env.py"\n(.*?)```', page, re.DOTALL)[1], recipe)  # noqa: S102 - our own
     make().catch_up()

@@ -244,7 +244,7 @@ def test_an_erased_event_names_the_class_that_it_would_be_read_as(store):
 
 
 def test_the_examples_of_the_manual_run(url, tmp_path, monkeypatch):
-    page = (Path(__file__).parents[3] / "docs/develop/events.md").read_text("utf-8")
+    page = (Path(__file__).parents[4] / "docs/develop/events.md").read_text("utf-8")
     (tmp_path / "page.py").write_text("".join(re.findall(r"```python.*?\n(.*?)```", page, re.DOTALL)), "utf-8")
     monkeypatch.setenv("REWIND_SERVERS", url)
 

@@ -317,7 +317,7 @@ def test_mistakes_are_refused(store):
 
 
 def test_the_examples_of_the_manual_run(url, tmp_path, monkeypatch):
-    page = (Path(__file__).parents[3] / "docs/develop/forgetting.md").read_text("utf-8")
+    page = (Path(__file__).parents[4] / "docs/develop/forgetting.md").read_text("utf-8")
     monkeypatch.setenv("REWIND_SERVERS", url)
     (tmp_path / "page.py").write_text("".join(re.findall(r"```python.*?\n(.*?)```", page, re.DOTALL)), "utf-8")
 

@@ -10,7 +10,7 @@ import polars as pl
 
 from rewind import NewEvent
 
-PAGE = Path(__file__).parents[3] / "docs" / "develop" / "sql.md"
+PAGE = Path(__file__).parents[4] / "docs" / "develop" / "sql.md"
 
 
 def test_the_examples_give_the_answers_that_the_page_shows(cluster, run, tmp_path, monkeypatch):

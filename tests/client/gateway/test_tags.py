@@ -13,7 +13,7 @@ from gateways.running import Caller, fitting, new
 
 import rewind
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[3] / "docs"
 WRITERS = 8
 
 

@@ -15,13 +15,14 @@ from rewind_cluster.errors import DamagedError
 from rewind_node.storage.log.store import Store
 from simulator.faults.kinds import heal_all
 from simulator.faults.tolerance import is_majority_without
-from simulator.findings import DISCARDED_TOO_SOON, FALSE_ALARM, LAST_COPY_LOST, NO_REJOIN, Finding
+from simulator.findings import DISCARDED_TOO_SOON, FALSE_ALARM, LAST_COPY_LOST, NEEDLESS_REPAIR, NO_REJOIN, Finding
 from simulator.health import DELAY_US
 from simulator.host import DISCARDED, Host
 from simulator.world import World
 
 OUTDATED = "the data directory has gone back in time"
 DIVERGED = "a replica has diverged from its leader"
+QUARANTINED = "a replica is damaged and under quarantine"
 REJOINS_US = 20_000_000  # elections, followers that catch up, and then the node's own wait
 SECOND_HISTORY_US = DELAY_US + 3_000_000  # so that the health check can judge it
 
@@ -50,6 +51,9 @@ class RevertChecker:
             world.tally["diverged replicas"] += 1
             if not world.last_copies:
                 self._note(FALSE_ALARM, f"a replica on {host.name} is marked as diverged: {facts}")
+        elif event == QUARANTINED and not (host.engine.flips or world.reverted or world.clones):
+            # A repair rebuilds the indexes, and would so hide a bug in writing them.
+            self._note(NEEDLESS_REPAIR, f"no bit has flipped on {host.name}: {facts}")
         elif event == DISCARDED:
             world.tally["discarded directories"] += 1
             unsound = [each for each in world.hosts if each is host or each.node_id in world.reverted]

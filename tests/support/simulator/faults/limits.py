@@ -107,7 +107,9 @@ def lift_limits(world: World) -> None:
         members = [host.node.state.map for host in world.hosts if host.node and host.node_id in newest.nodes]
         return any(known is None or known.index < newest.index for known in members)
 
-    if world.seed in SEEDS or world.seed in DELETION_SEEDS:
+    # The cluster that follows a disaster has another seed, and may have inherited limits.
+    has_limits = any(host.node.state.limiter.limits for host in world.hosts if host.node)
+    if has_limits or world.seed in SEEDS or world.seed in DELETION_SEEDS:
         world.run_while(restricts, world.now_us + LIFTED_US, POLL_US)
 
 

@@ -22,6 +22,7 @@ SAMPLES = 128  # the entries that are read to estimate a log's size
 STRIDE = 47  # the step between samples; a prime, so that all of them are visited
 SAMPLES_BYTES_MAX = 512 * 1024  # limits the samples of large entries, because one turn samples all partitions
 RATIO_CHANGE_SHARE = 1 / 8  # A compression ratio is measured again when this share of the log has been added or freed.
+RATIO_INTERVAL_US = 2_000_000  # A node does that at most so often, because small logs grow by that share all the time.
 
 
 class AppendQueue:
@@ -129,19 +130,22 @@ class Sizes:
     def __init__(self) -> None:
         self._samples: dict[int, _LogSample] = {}
         self._ratios: dict[int, _RatioSample] = {}
+        self._next_ratio_us = 0
 
     def of(self, replica: Replica) -> int:
         """Return about how many bytes a copy of a replica's log needs."""
         sample = self._ratios.get(replica.partition) if replica.store.engine.compression.is_on else None
         return round(self._plain_bytes(replica) * (sample.ratio if sample else 1))
 
-    def measure_compression(self, replicas: Iterable[Replica]) -> None:
+    def measure_compression(self, replicas: Iterable[Replica], now_us: int) -> None:
         """Begin to measure one ratio that is missing or outdated, which takes some milliseconds."""
         for replica in replicas:
             if not replica.store.engine.compression.is_on:
                 return
             last = self._ratios.get(replica.partition)
-            if last is None or last.replica is not replica or last.is_outdated(self._plain_bytes(replica)):
+            is_outdated = last and now_us >= self._next_ratio_us and last.is_outdated(self._plain_bytes(replica))
+            if last is None or last.replica is not replica or is_outdated:
+                self._next_ratio_us = now_us + RATIO_INTERVAL_US
                 sample = self._ratios[replica.partition] = _RatioSample(replica, last.ratio if last else 1)
                 sample.read()
                 return

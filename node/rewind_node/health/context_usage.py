@@ -4,7 +4,7 @@ Stored bytes are those of the partitions that it leads, so that the sum over all
 """
 
 from collections.abc import Iterable
-from itertools import islice, repeat
+from itertools import islice
 
 from rewind_cluster.access.grants import gives_any_permission
 from rewind_cluster.access.users import User
@@ -32,7 +32,8 @@ def node_usage(state: State, names: Iterable[str], user: User | None = None) -> 
     partitions = []
     for replica in _led(state):
         sizes = replica.index.sizes
-        found = {number: sizes.bytes[number] for number in numbers if number in sizes.bytes}
+        stored = sizes.bytes
+        found = {number: stored[number] for number in numbers if number in stored}
         partitions.append(LedPartition(replica.partition, replica.raft.term, sizes.is_complete, found))
     return NodeUsage(cluster_map.index, partitions, [_usage(state, cluster_map.contexts[each]) for each in numbers])
 
@@ -72,13 +73,11 @@ def context_table(state: State) -> ContextTable | None:
     label_contexts(state)
     numbers = sorted(state.metrics.context_series.labelled)
     led = [replica.index.sizes for replica in _led(state)]
-    by_partition = (map(sizes.bytes.get, numbers, repeat(0)) for sizes in led)
-    stored = list(map(sum, zip(*by_partition, repeat(0, len(numbers)), strict=True)))
     limits = [*map(limited.get, numbers), None]
     return ContextTable(
         labels=[*(contexts[number].name for number in numbers), OTHERS_LABEL],
         columns={
-            "bytes": [*stored, sum(sizes.total for sizes in led) - sum(stored)],
+            "bytes": state.led_sizes.sums(numbers, led),
             "limit_bytes": [each.max_bytes if each else 0 for each in limits],
             "limit_rate": [each.rate if each else 0 for each in limits],
             **state.metrics.context_series.columns(),

@@ -9,7 +9,7 @@ from rewind_node.partition.data_partition import DataPartition
 from rewind_node.state import State
 
 # A round has about this many sizes in the whole cluster. Adding them up takes a millisecond or two.
-ROUND_SIZES_MAX = 4096
+ROUND_SIZES_MAX = 2048
 REPEAT_ROUNDS = 10  # Unchanged sizes are repeated, for nodes that have restarted or missed them.
 
 

@@ -39,6 +39,7 @@ from rewind_node.state.in_sync import InSyncReplicas
 from rewind_node.state.key_usage import KeyUsage
 from rewind_node.state.last_backup import LastBackup
 from rewind_node.state.leaders import Leaders
+from rewind_node.state.led_sizes import LedSizes
 from rewind_node.state.link_speed import LinkSpeed
 from rewind_node.state.stored_bytes import StoredBytes
 from rewind_node.state.wall_clocks import WallClocks
@@ -81,6 +82,7 @@ class State:
     commit_indexes: CommitIndexes = field(init=False)
     limiter: Limiter = field(init=False)
     stored_bytes: StoredBytes = field(default_factory=StoredBytes)
+    led_sizes: LedSizes = field(default_factory=LedSizes)
     metrics: Metrics = field(default_factory=Metrics)
     stream_cache: StreamCache = field(default_factory=StreamCache)
     key_usage: KeyUsage = field(default_factory=KeyUsage)

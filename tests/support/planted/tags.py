@@ -182,7 +182,8 @@ PLANTS = (
         "types are indexed without any tags",
         ("users without tags pay for the index", 0),
         EventIndex.apply,
-        "-     self.tags.add(entry)\n+     pass\n+ self.tags.add(entry)\n  if context := entry.context:",
+        "-     self.tags.add(entry)\n+     pass\n+ self.tags.add(entry)\n"
+        "  self.sizes.added[entry.context] += len(entry.data)",
     ),
     _plant(
         "tracing repacks the tags",

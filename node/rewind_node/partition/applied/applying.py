@@ -228,10 +228,7 @@ class EventIndex:
             _apply_records(self, entry, records, applied)
         if entry.data[FLAGS_AT] or entry.context in self.tags.starts:  # `has_tags`, without the call
             self.tags.add(entry)
-        if context := entry.context:
-            sizes, size = self.sizes, len(entry.data)
-            sizes.bytes[context] += size
-            sizes.recent[context] += size
+        self.sizes.added[entry.context] += len(entry.data)
         self.applied = entry.index
         return applied
 

@@ -26,11 +26,12 @@ _SUMMARY = Struct(">QQQQ")
 
 
 class ContextSizes:
-    """One replica's count. Applying an entry of a context adds its size to both `bytes` and `recent`."""
+    """One replica's count. Applying an entry adds its size to `added`, which is collected on demand."""
 
     def __init__(self, partition: int, store: Store, applied: int) -> None:
-        self.bytes: defaultdict[int, int] = defaultdict(int)
-        self.recent: defaultdict[int, int] = defaultdict(int)  # the part of `bytes` since the last checkpoint began
+        self.added: defaultdict[int, int] = defaultdict(int)
+        self._bytes: defaultdict[int, int] = defaultdict(int)
+        self._recent: defaultdict[int, int] = defaultdict(int)  # the part of `bytes` since the last checkpoint began
         self.uncounted = range(0)
         self._frozen: Mapping[int, int] = {}  # the part that the checkpoint in progress adds
         self._checkpointed = applied
@@ -48,7 +49,21 @@ class ContextSizes:
     @property
     def total(self) -> int:
         """The sum of `bytes`, without a pass over all contexts."""
-        return self._total + sum(self._frozen.values()) + sum(self.recent.values())
+        self._collect()
+        return self._total + sum(self._frozen.values()) + sum(self._recent.values())
+
+    @property
+    def bytes(self) -> Mapping[int, int]:
+        """The size of each context that has entries."""
+        self._collect()
+        return self._bytes
+
+    def _collect(self) -> None:
+        self.added.pop(0, None)  # These entries belong to no context.
+        for context, size in self.added.items():
+            self._bytes[context] += size
+            self._recent[context] += size
+        self.added.clear()
 
     def _load(self) -> None:
         index = first = stop = 0
@@ -56,27 +71,28 @@ class ContextSizes:
             payload = layout.unseal(layout.SIZES, key, value)
             try:
                 if context := layout.CONTEXT_KEY.unpack(key)[1]:
-                    (self.bytes[context],) = layout.U64.unpack(payload)
+                    (self._bytes[context],) = layout.U64.unpack(payload)
                 else:
                     index, self._total, first, stop = _SUMMARY.unpack(payload)
             except StructError:
                 raise DamagedError(f"the row {key.hex()} of table {layout.SIZES} has a wrong length") from None
         self.uncounted = range(first, stop)
-        if index != self._checkpointed or self._total != sum(self.bytes.values()):
+        if index != self._checkpointed or self._total != sum(self._bytes.values()):
             self._start_over()
 
     def _start_over(self) -> None:
-        for context in self.bytes:
-            self.bytes[context] -= self._at_checkpoint(context)
-        self._changed.update(self.bytes)
+        for context in self._bytes:
+            self._bytes[context] -= self._at_checkpoint(context)
+        self._changed.update(self._bytes)
         self._total, self.uncounted = 0, range(1, self._checkpointed + 1)
 
     def _at_checkpoint(self, context: int) -> int:
-        return self.bytes[context] - self.recent.get(context, 0) - self._frozen.get(context, 0)
+        return self._bytes[context] - self._recent.get(context, 0) - self._frozen.get(context, 0)
 
     def freeze(self) -> None:
         """Begin a checkpoint."""
-        self._frozen, self.recent = self.recent, defaultdict(int)
+        self._collect()
+        self._frozen, self._recent = self._recent, defaultdict(int)
 
     def finish_checkpoint(self, index: int) -> None:
         """Put the rows of the checkpoint at `index` into the store."""
@@ -110,7 +126,7 @@ class ContextSizes:
     def _add(self, entries: Iterable[Entry], sign: int) -> None:
         for entry in entries:
             if entry.context and entry.index not in self.uncounted:
-                self.bytes[entry.context] += sign * len(entry.data)
+                self._bytes[entry.context] += sign * len(entry.data)
                 self._total += sign * len(entry.data)
                 self._changed.add(entry.context)
 
@@ -125,8 +141,8 @@ class ContextSizes:
                 rows.append((key_of(context), layout.U64.pack(size)))
             else:
                 empty.append(key_of(context))
-            if not self.bytes[context]:
-                del self.bytes[context]
+            if not self._bytes[context]:
+                del self._bytes[context]
         self._changed.clear()
         self._store.engine.put(layout.SIZES, [(key, layout.seal(key, payload)) for key, payload in rows])
         if empty:

@@ -1,4 +1,4 @@
-"""The state of a subscription: its start position, and its feeds, one cursor for each partition.
+"""The state of a subscription: its start position, and its feeds, one for each partition.
 
 A subscription is registered with `rewind.core.subscriptions`, which assigns each feed to a replica. The replica pushes
 *ranges*: the events between two positions of the partition. The feed validates each and passes it on as a `Batch`.
@@ -164,7 +164,7 @@ class SubscriptionState:
 
 
 class PartitionFeed:
-    """A subscription's cursor in one partition, with its flow control and its failover state."""
+    """A node's sending of one partition's events, with its flow control and its failover state."""
 
     def __init__(
         self, subscription: SubscriptionState, partition: int, after: int, window: int, random: Callable[[], float]

@@ -1,6 +1,6 @@
 """The subscriptions of a client: choosing a replica for each of their feeds, and failover.
 
-A feed is a subscription's cursor in one partition, see `rewind.core.feed`. It catches up at a random replica, so that
+A feed sends a subscription one partition's events, see `rewind.core.feed`. It catches up at a random replica, so that
 reads scale with replicas. For live events it moves to the leader if that spreads the load as well, because a reader at
 a follower makes every append cost more messages and syncs. With `from_leaders` it always prefers the leader.
 

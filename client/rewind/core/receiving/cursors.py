@@ -4,7 +4,8 @@ Most subscribers have a `PositionCursor`. One that follows a single stream begin
 resumes from a checkpoint, which has no version. A read by version costs less, because it does not scan the partition.
 
 But versions can repeat: a stream whose events have all expired starts again at version 1. Positions never repeat. So
-once a `VersionCursor` has found its version, and a read reports expired events, a `PositionCursor` replaces it.
+once a `VersionCursor` has found its version, and a read reports that any event of its context has expired in this
+partition, a `PositionCursor` replaces it for good.
 """
 
 import logging

@@ -362,7 +362,9 @@ def failing(store: Store) -> str:
         assert_type(error.duplicate_id, UUID | None)
     except rewind.DuplicateEventId as error:
         assert_type((error.stream, error.id, error.version), tuple[str, UUID, int])
-    except (rewind.Unavailable, rewind.Overloaded, rewind.StorageFull, rewind.DeadlineExceeded) as error:
+    except (rewind.Overloaded, rewind.StorageFull) as error:
+        assert_type((error.context, error.limit), tuple[str | None, str | None])
+    except (rewind.Unavailable, rewind.DeadlineExceeded) as error:
         assert_type(error.retriable, bool)
     except (rewind.OutcomeUnknown, rewind.CrossPartition, rewind.InvalidArgument, rewind.TooLarge) as error:
         return str(error)

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import zmq
 from fakes.restartable_router import RestartableRouter
+from name_lookups import replace_lookups
 
 from rewind.core.pool.connections import Work
 from rewind.engine import sockets
@@ -142,7 +143,7 @@ def resolve(monkeypatch: pytest.MonkeyPatch, hosts: Callable[[str], list[str]]) 
     def look(host: str, port: int, *_: Any, **__: Any) -> list[Any]:
         return [(socket.AF_INET6 if ":" in each else socket.AF_INET, 1, 6, "", (each, port)) for each in hosts(host)]
 
-    monkeypatch.setattr(socket, "getaddrinfo", look)
+    replace_lookups(monkeypatch, look)
 
 
 @pytest.mark.parametrize("hosts", [["::1", "127.0.0.1"], ["127.0.0.2", "127.0.0.1", "127.0.0.3"]])
@@ -234,7 +235,7 @@ def test_the_reason_for_a_failed_connection_is_reported(monkeypatch: pytest.Monk
     def fail(*_: object, **__: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
-    monkeypatch.setattr(socket, "getaddrinfo", fail)
+    replace_lookups(monkeypatch, fail)
     with socket.create_server(("127.0.0.1", 0)) as silent, socket.create_server(("127.0.0.1", 0)) as gone:
         silent_port, gone_port = silent.getsockname()[1], gone.getsockname()[1]
         gone.close()

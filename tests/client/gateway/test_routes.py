@@ -367,7 +367,8 @@ def test_the_description_has_exactly_the_routes_and_parameters_that_are_served(c
     described = {
         path: (
             method.upper(),
-            {parameters.get(each.get("$ref"), each)["name"] for each in operation["parameters"]} - {"Last-Event-ID"},
+            {parameters.get(each.get("$ref"), each)["name"] for each in operation["parameters"]}
+            - {"Last-Event-ID", "Prefer"},
         )
         for path, methods in DESCRIPTION["paths"].items()
         for method, operation in methods.items()

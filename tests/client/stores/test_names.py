@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from client_lab.both_shells import AsyncioShell, BlockingShell
+from name_lookups import replace_lookups
 
 from rewind import NewEvent
 
@@ -23,7 +24,7 @@ def test_a_store_connects_by_a_name_while_another_is_still_looked_up(
             is_over.wait(WAIT_MAX_S)
         return [(socket.AF_INET, 1, 6, "", (each, port)) for each in ("127.0.0.2", "127.0.0.1")]
 
-    monkeypatch.setattr(socket, "getaddrinfo", look)
+    replace_lookups(monkeypatch, look)
     port = server.addresses[0].rpartition(":")[2]
     made = shell([f"slow.test:{port}", f"db.test:{port}"])
     answer = made.store.append("s", NewEvent("T", b""))

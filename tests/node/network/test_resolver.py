@@ -5,6 +5,7 @@ import threading
 from queue import SimpleQueue
 
 import pytest
+from name_lookups import replace_lookups
 
 from rewind_node.network.resolver import EndpointPicker
 
@@ -38,7 +39,7 @@ class NameServer:
 def server(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("rewind_node.network.resolver.LOOKUP_INTERVAL_S", 0)
     server = NameServer()
-    monkeypatch.setattr(socket, "getaddrinfo", server.getaddrinfo)
+    replace_lookups(monkeypatch, server.getaddrinfo)
     yield server
     server.answer([])
 

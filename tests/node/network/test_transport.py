@@ -2,7 +2,6 @@
 
 import resource
 import select
-import socket
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -13,6 +12,7 @@ import structlog.testing
 import zmq
 from fakes.proxy import running_proxy
 from fakes.restartable_router import TIMEOUT_MS, RestartableRouter
+from name_lookups import replace_lookups
 
 from rewind_node.network import links
 from rewind_node.network.frames import BULK_SUFFIX
@@ -119,7 +119,7 @@ def test_an_address_for_which_there_was_no_descriptor_is_dialled_once_there_is_o
 
 def test_a_link_follows_its_name_to_another_address(peer: RestartableRouter, monkeypatch: pytest.MonkeyPatch) -> None:
     hosts = iter(["127.0.0.2"])  # where nobody listens
-    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [(0, 0, 0, "", (next(hosts, "127.0.0.1"), 0))])
+    replace_lookups(monkeypatch, lambda *_, **__: [(0, 0, 0, "", (next(hosts, "127.0.0.1"), 0))])
     linked = Linked(f"b.example:{peer.port}")
 
     linked.until(lambda: linked.told == ["up"])

@@ -249,7 +249,7 @@ def unpack_run(payload: Sequence[Any]) -> RecordBatch:
 def _can_be_keys(streams: list[str]) -> bool:
     """Return whether the store can hold rows of these streams. Their leader has checked the other rules for names."""
     joined = "".join(streams)
-    if "\0" in joined:
+    if "\0" in joined or not all(streams):
         return False
     if joined.isascii():
         return max(map(len, streams)) <= STREAM_BYTES_MAX

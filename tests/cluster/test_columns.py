@@ -216,6 +216,7 @@ def test_every_flipped_bit_of_a_record_is_noticed() -> None:
         [1, 1, 1, 0, ["a"], [1], [1, 1], None],
         [1, 1, 1, 0, ["a"], [1], None, [2]],
         [1, 1, 1, 0, "a", [1], None, None],
+        [1, 1, 1, 0, ["a", ""], [1, 1], None, None],
     ],
 )
 def test_a_record_whose_columns_do_not_fit_is_corruption(payload: list[object]) -> None:

@@ -37,7 +37,7 @@ cdef list read_single_appends(bytes data, Py_ssize_t stream_max, uint64_t versio
         expect(walk.number() == events and walk.array_length() == 1)
         name_size = walk.name_length()
         each.stream = data[walk.place - name_size : walk.place].decode("utf-8")
-        expect(name_size <= stream_max and walk.array_length() == 1)
+        expect(0 < name_size <= stream_max and walk.array_length() == 1)
         each.version, each.count, each.event_offset = walk.number(), 1, events
         if not walk.skip_nil():
             expect(walk.array_length() == 1)

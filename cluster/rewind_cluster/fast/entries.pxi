@@ -87,7 +87,7 @@ cdef class PartCursor:
         self.event_count = self.length = walk.array_length()
         self.streams_at, self.counts_at = walk.place, 0
         for _ in range(self.length):
-            expect(walk.name_length() <= stream_max)
+            expect(0 < walk.name_length() <= stream_max)
         expect(walk.array_length() == self.length > 0)
         self.versions_at = walk.place
         for _ in range(self.length):

@@ -1,5 +1,6 @@
 # The prediction of page faults, for `rewind_node.storage.engine.file_pages`.
-# This file has no Python reference: without it, a node limits the time that it waits for its disk.
+# `PageTrees` has no Python reference: without it, a node limits the time that it waits for its disk.
+# `CheckedGet` repeats `LmdbReader.get`, and returns rows from the map.
 
 from posix.time cimport CLOCK_MONOTONIC, clock_gettime, timespec
 

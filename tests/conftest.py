@@ -15,6 +15,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
+import structlog
 from fork_server import forked_nodes
 from hypothesis import settings
 from tiers import QUICK_TIER, Share, share_of, tier_of
@@ -69,6 +70,15 @@ def _quick_nodes(pytestconfig: pytest.Config) -> Iterator[None]:
     """In parallel runs, which are limited by CPU, fork nodes from a preloaded process."""
     with forked_nodes() if hasattr(pytestconfig, "workerinput") else nullcontext():
         yield
+
+
+@pytest.fixture
+def quiet_logs() -> Iterator[None]:
+    """Keep the cores' log lines out of the tests' output."""
+    before = structlog.get_config()
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(50))
+    yield
+    structlog.configure(**before)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -9,7 +9,6 @@ from typing import Any
 
 import msgpack
 import pytest
-import structlog
 from fuzzing.stored import ANY_BODIES
 from fuzzing.strategies import (
     EMPTIES,
@@ -91,10 +90,7 @@ SMALL = st.integers(0, 4)
 MOSTLY_SMALL = st.one_of(SMALL, NUMBERS)
 ALIVE_TURNS = 40
 
-
-@pytest.fixture(autouse=True)
-def quiet_logs() -> None:
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(50))
+pytestmark = pytest.mark.usefixtures("quiet_logs")
 
 
 def started(seed: int = 1) -> tuple[Cluster, TestClient]:

@@ -4,7 +4,6 @@ import random
 from typing import Any
 
 import pytest
-import structlog
 from long_runs import scaled
 from node_cores.cluster import Cluster, Host, TestClient, events_named
 from raw_protocol.appends import AppendPart, AppendRequest, answers_by_number
@@ -17,10 +16,7 @@ STREAM = "order-1"
 KEPT_MAX = 3000  # recorded messages; the oldest are the most interesting, so the middle is thinned out
 QUIET_TURNS = 2500
 
-
-@pytest.fixture(autouse=True)
-def quiet_logs() -> None:
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(50))
+pytestmark = pytest.mark.usefixtures("quiet_logs")
 
 
 class RecordingCluster(Cluster):

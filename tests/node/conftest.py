@@ -1,21 +1,11 @@
 """Clusters of the node core on simulated time, and the events and entries that tests store."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import pytest
-import structlog
 from node_cores.cluster import Cluster, events_named, places
 from node_storage.engines import Log
-
-
-@pytest.fixture
-def quiet_logs() -> Iterator[None]:
-    """Keep the cores' log lines out of the tests' output."""
-    before = structlog.get_config()
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(50))
-    yield
-    structlog.configure(**before)
 
 
 @pytest.fixture

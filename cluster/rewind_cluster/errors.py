@@ -43,6 +43,14 @@ class DamagedError(ClusterError):
     """Corruption: bytes fail their checksum or contradict other stored data. It is *not* a peer's mistake."""
 
 
+class MismatchError(DamagedError):
+    """The intact entry at `index` does not continue the applied state."""
+
+    def __init__(self, text: str, index: int) -> None:
+        super().__init__(text)
+        self.index = index
+
+
 class ConflictError(DamagedError):
     """A leader's log contradicts ours at `index`. Either ours is corrupt, or some disk has gone back in time."""
 

@@ -9,7 +9,7 @@ from simulator.clients.workload import Workload
 from simulator.faults import kinds, reverted_disks, scattered_damage
 from simulator.findings import DISCARDED_TOO_SOON, FALSELY_WELL, LAST_COPY_LOST, NO_SERVICE
 from simulator.network import CALM
-from simulator.plan import Fault
+from simulator.plan import Fault, Operation
 from simulator.profiles import draw_plan
 from simulator.run import run
 
@@ -24,6 +24,21 @@ def test_a_run_in_which_the_fault_strikes_is_clean(kind):
     outcome = next(each for each in outcomes if each.findings or each.counts["cluster"].get(f"struck by {kind}"))
 
     assert not outcome.findings
+
+
+def test_the_last_copy_is_kept_if_a_gap_of_the_same_term_covers_its_end():
+    plan = draw_plan(760_044)
+    options = {"timeout_ms": 1000, "again": 0, "padding_bytes": 0}
+    operations = (
+        Operation(115, 3_460_246, 0, "delete", {"context": "tenant", "timeout_ms": 1000}),
+        Operation(19, 3_573_844, 1, "batch", {**options, "context": "default", "parts": [["account-3", 3, "behind"]]}),
+        Operation(114, 5_358_093, 0, "append", {**options, "context": "tenant", "parts": [["invoice-2", 1, "any"]]}),
+    )
+
+    outcome = run(replace(plan, operations=operations), keep_trace=True)
+
+    assert not outcome.findings
+    assert any("its snapshot has other positions" in line for line in outcome.trace_lines)
 
 
 def test_damage_that_nobody_reads_on_any_replica_is_repaired_before_the_logs_are_compared(monkeypatch):

@@ -39,6 +39,7 @@ class RepairHistory:
 
     repairs: int = 0
     ended_us: int = 0
+    mismatch: int = 0  # that of the last repair; see `start_repair`
 
 
 class DamagedReplicas:
@@ -52,14 +53,23 @@ class DamagedReplicas:
         self._histories: dict[int, RepairHistory] = {}
         self._rebuilding: dict[Replica, int] = {}  # each with the last index of its log when it was repaired
 
-    def start_repair(self, partition: int, reason: str, *, committed: int = 0, conflict: int = 0) -> None:
-        """Start to repair a replica that is already out of service, unless it must stop. `Repair` has the arguments."""
+    def start_repair(
+        self, partition: int, reason: str, *, committed: int = 0, conflict: int = 0, mismatch: int = 0
+    ) -> None:
+        """Start to repair a replica that is already out of service, unless it must stop. `Repair` has the arguments.
+
+        `mismatch` is an entry that cannot be applied after compacted ones. If rebuilding the indexes has not helped,
+        that is a conflict: a trimmed gap has no digest to compare, and has joined another history to this log.
+        """
         state = self._state
         assert state.bootstrap_record is not None
         fork_index = state.bootstrap_record.fork_index(partition)
+        history = self._histories.setdefault(partition, RepairHistory())
+        if mismatch == history.mismatch:
+            conflict = conflict or mismatch
+        history.mismatch = mismatch
         repair = Repair(state.store, partition, reason, fork_index, committed=committed, conflict=conflict)
         state.repairs[partition] = repair
-        history = self._histories.setdefault(partition, RepairHistory())
         stored = state.commit_indexes.of(partition, repair.replica)
         if self.must_stop(partition, repair.replica):
             repair.stop(stored.diverged)

@@ -23,7 +23,7 @@ from typing import Any, ParamSpec, Protocol
 from rewind_cluster.clock import HybridClock
 from rewind_cluster.deletion.records import erases_fields
 from rewind_cluster.entry import Entry
-from rewind_cluster.errors import ConflictError, DamagedError
+from rewind_cluster.errors import ConflictError, DamagedError, MismatchError
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.log import KnownTerms, RaftLog
 from rewind_cluster.raft.membership import MEMBERS_MAX, Membership
@@ -115,8 +115,8 @@ class Replica(ABC):
         "_applied_bytes", "_apply_blocked", "_apply_deferred", "_checkpoint_step_bytes", "_has_new_round",
         "_has_transferred", "_must_commit", "_stored_applied", "_stored_last_term", "_stored_terms", "applied",
         "apply_bytes_max", "awaiting_sync", "compacted", "confirmed_round", "conflict", "damage", "freed_bytes",
-        "last_transfer", "leader", "led_term", "logged_bytes", "node", "partition", "raft", "reads", "senders",
-        "state_changed", "store",
+        "last_transfer", "leader", "led_term", "logged_bytes", "mismatch", "node", "partition", "raft", "reads",
+        "senders", "state_changed", "store",
     )  # fmt: skip
 
     def __init__(self, partition: int, node: NodeServices) -> None:
@@ -145,6 +145,7 @@ class Replica(ABC):
         self.reads = ReadQueue(self.raft, self.store.engine.cache, node.outbox)
         self.damage: str | None = None  # the corruption for which it is quarantined
         self.conflict = 0  # the index at which its leader's log differs, if that is the `damage`
+        self.mismatch = 0  # the entry that cannot be applied after compacted ones, if that is the `damage`
 
         # Leading. `follow_role` sets the first two, so they lag behind `raft.led_term`. Requests must check `leading`.
         self.leader: Leader | None = None  # this replica's own work as leader; `raft.leader` says who leads
@@ -395,6 +396,8 @@ class Replica(ABC):
                 self._checkpoint_step_bytes = self.logged_bytes
                 self.checkpoint(now_us)
         except DamagedError as error:
+            if isinstance(error, MismatchError) and not self.is_complete:
+                self.mismatch = error.index
             self.quarantine(str(error))
         if self._stored_applied != self.checkpointed:
             self.state_changed = True

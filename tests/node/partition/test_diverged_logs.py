@@ -164,6 +164,22 @@ def votes(raft):
     return raft.replica in raft.membership.voters
 
 
+@pytest.mark.parametrize(("mismatches", "expected"), [([3], 0), ([3, 2], 0), ([3, 0, 3], 0), ([3, 3], 3)])
+def test_a_mismatch_is_a_conflict_only_if_it_returns_after_a_repair(cluster, mismatches, expected):
+    write(cluster, "a"), write(cluster, "b")
+    partition = cluster.partition_of("order-1")
+    host = next(host for host in cluster.hosts if host is not cluster.leader(partition))
+
+    for index in mismatches:
+        replica = host.state.replicas[partition]
+        replica.mismatch = index
+        replica.quarantine("an entry does not fit")
+        cluster.turns(1000)
+
+    assert host.state.commit_indexes.of(partition, replica.raft.replica).diverged == expected
+    assert (partition in host.state.replicas) == (not expected)
+
+
 def test_a_conflict_in_a_corrupt_log_is_repaired(cluster):
     write(cluster, "a"), write(cluster, "b")
     cluster.turns(WITNESSED_MS)

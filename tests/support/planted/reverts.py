@@ -87,6 +87,19 @@ PLANTS = (
         *NO_DIVERGENCE,
     ),
     _plant(
+        "gap hides a diverged log",
+        "an intact log that cannot be applied after a gap is taken for corrupt",
+        "the replica is replaced, and the last copy of acknowledged events is deleted",
+        1,
+        Change(
+            DamagedReplicas.start_repair,
+            """
+            - if mismatch == history.mismatch:
+            + if False:
+            """,
+        ),
+    ),
+    _plant(
         "only applied entries protected",
         "a replica forgets its commit index in a crash",
         "a leader of a second history truncates the last copy of acknowledged events",
@@ -199,6 +212,10 @@ SHOWN_BY_TEST = {
         "test_an_entry_of_a_known_index_and_term_with_another_digest_is_a_conflict",
     ),
     "repair overwrites a diverged log": (DIVERGED, "test_a_repair_does_not_overwrite_a_log_that_has_also_diverged"),
+    "gap hides a diverged log": (
+        "simulation/test_reverted_disks.py",
+        "test_the_last_copy_is_kept_if_a_gap_of_the_same_term_covers_its_end",
+    ),
     "stopped replicas not explained": (
         DIVERGED,
         "test_a_holder_that_crashed_before_its_checkpoint_keeps_its_log_and_says_so",

@@ -25,7 +25,7 @@ import msgspec
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.deletion.records import Deletion, LowWatermark, unpack_deletion, unpack_watermark
 from rewind_cluster.entry import FLAGS_AT, RECORDS, Entry
-from rewind_cluster.errors import DamagedError
+from rewind_cluster.errors import DamagedError, MismatchError
 from rewind_cluster.fast import native_fast_path
 from rewind_cluster.names import STREAM_BYTES_MAX
 from rewind_cluster.records import (
@@ -329,8 +329,8 @@ class EventIndex:
         if watermark.deleted_at and self.marks.drop(context):
             self._replaces_tables = True
 
-    def _mismatch(self, entry: Entry, what: str) -> DamagedError:
-        return DamagedError(f"entry {entry.index} of partition {self.partition} does not fit: {what}")
+    def _mismatch(self, entry: Entry, what: str) -> MismatchError:
+        return MismatchError(f"entry {entry.index} of partition {self.partition} does not fit: {what}", entry.index)
 
     # Compacted entries and snapshots.
 

@@ -271,7 +271,8 @@ def demo(file: Path | None, save_events: Path | str | None) -> int:
     metavar="TEXT",
     help="Print only where the files have this text, also in compressed rows and free pages. The node may be running.",
 )
-def dump(data_dir: Path, text: str | None) -> int:
+@click.option("--events", is_flag=True, help="Also print the type, data and metadata of each event.")
+def dump(data_dir: Path, text: str | None, *, events: bool) -> int:
     """Print what a data directory holds, one JSON object per line. The node must not be running.
 
     Exits with 7 if it finds corruption, and with 1 if --search finds its text.
@@ -281,10 +282,13 @@ def dump(data_dir: Path, text: str | None) -> int:
 
     write = sys.stdout.write  # unlike click.echo it does not flush each of what may be millions of lines
     if text is not None:
+        if events:
+            raise click.UsageError("give --search or --events, not both")
         if not 0 < len(wanted := os.fsencode(text)) <= TEXT_BYTES_MAX:
             raise click.UsageError(f"--search takes a text of 1 to {TEXT_BYTES_MAX} bytes, such as a name or an ID")
         return 1 if search(data_dir, wanted, write) else 0
-    if count := dump_directory(data_dir, (lambda line: write(escape_json(line))) if sys.stdout.isatty() else write):
+    write_line = (lambda line: write(escape_json(line))) if sys.stdout.isatty() else write
+    if count := dump_directory(data_dir, write_line, with_events=events):
         raise StorageFailedError(f"{data_dir} is corrupt; see the lines of the kind `damage`, {count} in all")
     return 0
 

@@ -133,7 +133,7 @@ def test_the_version_is_the_distribution_s(capsys: pytest.CaptureFixture[str]) -
 def test_dump_prints_the_lines_it_is_given(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def dump(path: Path, write: Callable[[str], None]) -> None:
+    def dump(path: Path, write: Callable[[str], None], **_options: bool) -> None:
         write(f'{{"path": "{path.name}"}}\n')
         write("{}\n")
 
@@ -149,7 +149,7 @@ def test_dump_prints_the_lines_it_is_given(
 def test_dump_and_errors_are_escaped_for_a_terminal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def dump(_: Path, write: Callable[[str], None]) -> None:
+    def dump(_: Path, write: Callable[[str], None], **_options: bool) -> None:
         write('{"stream": "é\u202e"}\n')
         raise OSError(2, "gone", "é\u202e\x9b")
 
@@ -167,7 +167,7 @@ def test_a_tilde_behind_an_equals_sign_is_the_user_s_home(
     monkeypatch.setenv("HOME", str(tmp_path))
     dumped: list[Path] = []
     module = ModuleType("rewind_node.tools.dump.dump")
-    module.dump = lambda path, _: dumped.append(path)  # type: ignore[attr-defined]
+    module.dump = lambda path, _, **_options: dumped.append(path)  # type: ignore[attr-defined]
     monkeypatch.setitem(sys.modules, "rewind_node.tools.dump.dump", module)
 
     assert cli.execute(["dump", "~/"]) == 0

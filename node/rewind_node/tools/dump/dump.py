@@ -11,12 +11,14 @@ entry names the digest of the previous one.
 
 The line of an entry that sets tracking marks also has `marks`: their new values, by name. A compacted entry's line
 has `horizon`, and `first`, the first index that it covers. Its appends have their first event's `position`.
+On request, each append also has its `events`.
 
 LMDB runs in a subprocess, because a corrupt page can crash it. The last line reports such a crash, with `partition`,
 `table` and `where` null, because the page's owner is unknown.
 """
 
 import json
+from base64 import b64encode
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -24,7 +26,7 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-from rewind_cluster.columns import ID_BYTES, starts, unpack_events
+from rewind_cluster.columns import ID_BYTES, Events, starts, unpack_events
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind, read_first_index
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.records import RecordKind, iterate_body, unpack_marking, unpack_run
@@ -56,7 +58,7 @@ UNPACK: dict[str, Callable[[bytes, bytes], object]] = {
 }
 
 
-def dump(path: Path, write: Callable[[str], object]) -> int:
+def dump(path: Path, write: Callable[[str], object], *, with_events: bool = False) -> int:
     """Pass the data in directory `path` to `write`, one line at a time, and return the number of `damage` lines.
 
     Raises `DataDirectoryInUseError`, `UnknownFormatError` or, where there is no data or it cannot be read to its end,
@@ -70,14 +72,14 @@ def dump(path: Path, write: Callable[[str], object]) -> int:
         write(line)
 
     try:
-        run_isolated(partial(_dump, path), count_and_write)
+        run_isolated(partial(_dump, path, with_events=with_events), count_and_write)
     except DamagedError as error:
         write(_json_line(_damage(None, None, None, error)))
         raise StorageFailedError(f"{path} cannot be read to its end, as the last line shows: {error}") from error
     return damage_count
 
 
-def _dump(path: Path, write: Callable[[str], object]) -> None:
+def _dump(path: Path, write: Callable[[str], object], *, with_events: bool) -> None:
     if not (path / SHARD / DATA_FILE).is_file():
         raise StorageFailedError(f"{path} holds no data of a node; name the directory given as its data directory")
     lock = DataDirectoryLock(path, create=False)
@@ -86,7 +88,7 @@ def _dump(path: Path, write: Callable[[str], object]) -> None:
             check_database(path / SHARD)
         reader = open_offline(path / SHARD)
         try:
-            for line in _lines(reader):
+            for line in _lines(reader, with_events=with_events):
                 write(_json_line(line))
         finally:
             reader.close()
@@ -98,7 +100,7 @@ def _json_line(line: Line) -> str:
     return json.dumps(line, ensure_ascii=False) + "\n"
 
 
-def _lines(reader: LmdbReader) -> Iterator[Line]:
+def _lines(reader: LmdbReader, *, with_events: bool) -> Iterator[Line]:
     try:
         read_format(reader)
     except DamagedError as error:
@@ -115,7 +117,7 @@ def _lines(reader: LmdbReader) -> Iterator[Line]:
     except DamagedError as error:
         yield _damage(None, layout.NODE, None, error)
     for partition in sorted(partitions):
-        yield from _ReplicaDump(reader, partition).lines()
+        yield from _ReplicaDump(reader, partition, with_events=with_events).lines()
         for table in layout.INDEX_TABLES:
             if table not in LATER_TABLES or table in reader.tables():
                 yield from _index_damage(reader, partition, table)
@@ -124,7 +126,8 @@ def _lines(reader: LmdbReader) -> Iterator[Line]:
 class _ReplicaDump:
     """The dump of one replica. `_term` and `_digest` are the previous entry's; the digest is None after corruption."""
 
-    def __init__(self, reader: LmdbReader, partition: int) -> None:
+    def __init__(self, reader: LmdbReader, partition: int, *, with_events: bool) -> None:
+        self._with_events = with_events
         self._reader = reader
         self._partition = partition
         self._table = layout.log_table(partition)
@@ -201,6 +204,7 @@ class _ReplicaDump:
         yield line
 
     def _entry_line(self, entry: Entry) -> Line:
+        appends = _appends(entry, with_events=self._with_events) if entry.kind is EntryKind.RECORDS else ()
         marks = dict(_marks(entry)) if entry.kind is EntryKind.RECORDS else {}
         return {
             "partition": self._partition,
@@ -209,7 +213,7 @@ class _ReplicaDump:
             "term": entry.term,
             "context": entry.context,
             "digest": entry.digest.hex(),
-            "appends": list(_appends(entry)) if entry.kind is EntryKind.RECORDS else [],
+            "appends": list(appends),
             **({"marks": marks} if marks else {}),
             **({"first": entry.first_index, "horizon": entry.horizon} if entry.horizon else {}),
         }
@@ -219,13 +223,14 @@ class _ReplicaDump:
         return _damage(self._partition, self._table, index, error)
 
 
-def _appends(entry: Entry) -> Iterator[Line]:
+def _appends(entry: Entry, *, with_events: bool) -> Iterator[Line]:
     event_offsets, has_holes = entry.event_offsets, entry.horizon or entry.is_split
     for record in iterate_body(entry.body):
         if record.kind != RecordKind.RUN:
             continue
         run = unpack_run(record.payload)
-        ids = unpack_events(record.events).ids
+        events = unpack_events(record.events)
+        ids = events.ids
         event_ranges = starts(run.counts, len(run.streams))
         for stream, version, (start, stop) in zip(run.streams, run.first_versions, event_ranges, strict=True):
             yield {
@@ -233,7 +238,16 @@ def _appends(entry: Entry) -> Iterator[Line]:
                 "version": version,
                 "ids": [str(UUID(bytes=ids[at * ID_BYTES : (at + 1) * ID_BYTES])) for at in range(start, stop)],
                 **({"position": entry.first_position + event_offsets[run.offset + start]} if has_holes else {}),
+                **({"events": _events(events.slice(start, stop))} if with_events else {}),
             }
+
+
+def _events(events: Events) -> list[Line]:
+    metadatas = events.metadatas or [None] * events.event_count
+    return [
+        {"type": name, "data_base64": b64encode(data).decode(), "metadata_base64": b64encode(metadata or b"").decode()}
+        for name, data, metadata in zip(events.types, events.datas, metadatas, strict=True)
+    ]
 
 
 def _marks(entry: Entry) -> Iterator[tuple[str, int]]:

@@ -44,11 +44,7 @@ class DamagedError(ClusterError):
 
 
 class MismatchError(DamagedError):
-    """The intact entry at `index` does not continue the applied state."""
-
-    def __init__(self, text: str, index: int) -> None:
-        super().__init__(text)
-        self.index = index
+    """An intact entry does not continue the applied state, such as its positions or a stream's versions."""
 
 
 class ConflictError(DamagedError):

@@ -39,7 +39,7 @@ class RepairHistory:
 
     repairs: int = 0
     ended_us: int = 0
-    mismatch: int = 0  # that of the last repair; see `start_repair`
+    reason: str = ""  # of the last repair
 
 
 class DamagedReplicas:
@@ -54,20 +54,22 @@ class DamagedReplicas:
         self._rebuilding: dict[Replica, int] = {}  # each with the last index of its log when it was repaired
 
     def start_repair(
-        self, partition: int, reason: str, *, committed: int = 0, conflict: int = 0, mismatch: int = 0
+        self, partition: int, reason: str, *, committed: int = 0, conflict: int = 0, suspect_gap: int = 0
     ) -> None:
         """Start to repair a replica that is already out of service, unless it must stop. `Repair` has the arguments.
 
-        `mismatch` is an entry that cannot be applied after compacted ones. If rebuilding the indexes has not helped,
-        that is a conflict: a trimmed gap has no digest to compare, and has joined another history to this log.
+        `suspect_gap` is a gap after which the log does not continue its own state. If rebuilding the indexes has not
+        helped, that is a conflict: a trimmed gap has no digest to compare, and has joined another history to this log.
         """
         state = self._state
         assert state.bootstrap_record is not None
         fork_index = state.bootstrap_record.fork_index(partition)
         history = self._histories.setdefault(partition, RepairHistory())
-        if mismatch == history.mismatch:
-            conflict = conflict or mismatch
-        history.mismatch = mismatch
+        if state.now_us - history.ended_us >= SERVED_US:
+            history.repairs = 0
+        if reason == history.reason or history.repairs >= REPAIRS_MAX:
+            conflict = conflict or suspect_gap
+        history.reason = reason
         repair = Repair(state.store, partition, reason, fork_index, committed=committed, conflict=conflict)
         state.repairs[partition] = repair
         stored = state.commit_indexes.of(partition, repair.replica)
@@ -76,8 +78,6 @@ class DamagedReplicas:
             return
         repair.committed = max(repair.committed, stored.index)
         state.commit_indexes.advance([StoredCommit(partition, repair.replica, repair.committed)])
-        if self._state.now_us - history.ended_us >= SERVED_US:
-            history.repairs = 0
         history.repairs += 1
         if history.repairs > REPAIRS_MAX and not repair.unrepairable and not repair.conflict:
             repair.give_up(f"{reason}, which {REPAIRS_MAX} repairs have not fixed")

@@ -101,6 +101,11 @@ class DataPartition(Replica):
         return self.index.snapshots.is_complete
 
     @property
+    def last_gap(self) -> int:
+        """The index of the last gap that was applied, or 0."""
+        return self.index.snapshots.row.last_gap
+
+    @property
     def group_handler(self) -> GroupRequestHandler | None:
         """The handler of consumer group requests, while this replica can serve them."""
         leader = self.leader

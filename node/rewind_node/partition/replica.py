@@ -115,8 +115,8 @@ class Replica(ABC):
         "_applied_bytes", "_apply_blocked", "_apply_deferred", "_checkpoint_step_bytes", "_has_new_round",
         "_has_transferred", "_must_commit", "_stored_applied", "_stored_last_term", "_stored_terms", "applied",
         "apply_bytes_max", "awaiting_sync", "compacted", "confirmed_round", "conflict", "damage", "freed_bytes",
-        "last_transfer", "leader", "led_term", "logged_bytes", "mismatch", "node", "partition", "raft", "reads",
-        "senders", "state_changed", "store",
+        "last_transfer", "leader", "led_term", "logged_bytes", "node", "partition", "raft", "reads",
+        "senders", "state_changed", "store", "suspect_gap",
     )  # fmt: skip
 
     def __init__(self, partition: int, node: NodeServices) -> None:
@@ -145,7 +145,7 @@ class Replica(ABC):
         self.reads = ReadQueue(self.raft, self.store.engine.cache, node.outbox)
         self.damage: str | None = None  # the corruption for which it is quarantined
         self.conflict = 0  # the index at which its leader's log differs, if that is the `damage`
-        self.mismatch = 0  # the entry that cannot be applied after compacted ones, if that is the `damage`
+        self.suspect_gap = 0  # `last_gap`, if the `damage` is that a later entry does not continue the state
 
         # Leading. `follow_role` sets the first two, so they lag behind `raft.led_term`. Requests must check `leading`.
         self.leader: Leader | None = None  # this replica's own work as leader; `raft.leader` says who leads
@@ -194,6 +194,11 @@ class Replica(ABC):
     def is_complete(self) -> bool:
         """Whether the applied state is the one that an uncompacted log gives. Only then may it be served."""
         return True
+
+    @property
+    def last_gap(self) -> int:
+        """The index of the last gap that was applied, or 0."""
+        return 0
 
     @property
     def checkpointed(self) -> int:
@@ -396,8 +401,8 @@ class Replica(ABC):
                 self._checkpoint_step_bytes = self.logged_bytes
                 self.checkpoint(now_us)
         except DamagedError as error:
-            if isinstance(error, MismatchError) and not self.is_complete:
-                self.mismatch = error.index
+            if isinstance(error, MismatchError):
+                self.suspect_gap = self.last_gap
             self.quarantine(str(error))
         if self._stored_applied != self.checkpointed:
             self.state_changed = True

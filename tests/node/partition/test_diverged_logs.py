@@ -164,16 +164,18 @@ def votes(raft):
     return raft.replica in raft.membership.voters
 
 
-@pytest.mark.parametrize(("mismatches", "expected"), [([3], 0), ([3, 2], 0), ([3, 0, 3], 0), ([3, 3], 3)])
-def test_a_mismatch_is_a_conflict_only_if_it_returns_after_a_repair(cluster, mismatches, expected):
+@pytest.mark.parametrize(
+    ("reasons", "gap", "expected"), [("a", 3, 0), ("aba", 3, 0), ("aa", 0, 0), ("aa", 3, 3), ("abcdef", 3, 3)]
+)
+def test_a_mismatch_after_a_gap_is_a_conflict_only_if_repairs_do_not_help(cluster, reasons, gap, expected):
     write(cluster, "a"), write(cluster, "b")
     partition = cluster.partition_of("order-1")
     host = next(host for host in cluster.hosts if host is not cluster.leader(partition))
 
-    for index in mismatches:
+    for reason in reasons:
         replica = host.state.replicas[partition]
-        replica.mismatch = index
-        replica.quarantine("an entry does not fit")
+        replica.suspect_gap = gap
+        replica.quarantine(reason)
         cluster.turns(1000)
 
     assert host.state.commit_indexes.of(partition, replica.raft.replica).diverged == expected

@@ -94,7 +94,7 @@ PLANTS = (
         Change(
             DamagedReplicas.start_repair,
             """
-            - if mismatch == history.mismatch:
+            - if reason == history.reason or history.repairs >= REPAIRS_MAX:
             + if False:
             """,
         ),

@@ -330,7 +330,7 @@ class EventIndex:
             self._replaces_tables = True
 
     def _mismatch(self, entry: Entry, what: str) -> MismatchError:
-        return MismatchError(f"entry {entry.index} of partition {self.partition} does not fit: {what}", entry.index)
+        return MismatchError(f"entry {entry.index} of partition {self.partition} does not fit: {what}")
 
     # Compacted entries and snapshots.
 

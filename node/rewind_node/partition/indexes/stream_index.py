@@ -23,7 +23,7 @@ from itertools import chain, islice, repeat, takewhile
 from typing import Any, cast
 
 from rewind_cluster.deletion.records import LowWatermark
-from rewind_cluster.errors import DamagedError
+from rewind_cluster.errors import MismatchError
 from rewind_cluster.fast import native_implementation
 from rewind_cluster.names import STREAM_BYTES_MAX
 from rewind_cluster.records import RecordBatch
@@ -157,9 +157,9 @@ def _entry_index(row: bytes) -> int:
     return index
 
 
-def _version_mismatch(stream: str, version: int, row: bytes) -> DamagedError:
+def _version_mismatch(stream: str, version: int, row: bytes) -> MismatchError:
     first_version, _, entry_index, _, _ = ROW.unpack(row)
-    return DamagedError(
+    return MismatchError(
         f"stream {stream!r} continues at version {first_version} in entry {entry_index}, this replica's is at {version}"
     )
 

@@ -14,7 +14,7 @@ from itertools import chain, compress, islice
 from operator import eq
 from struct import Struct
 
-from rewind_cluster.errors import DamagedError
+from rewind_cluster.errors import DamagedError, MismatchError
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.page_cache import WAITING
 from rewind_node.storage.base.tables import Pair, ReadAhead, Tables
@@ -245,7 +245,7 @@ def _check_contiguous(names: Sequence[bytes], rows: Sequence[bytes], *, allows_g
         name, row, next_row = names[offset], rows[offset], rows[offset + 1]
         (version, count, *_), (next_version, *_) = ROW.unpack(row), ROW.unpack(next_row)
         if version + count != next_version and not (allows_gaps and version + count < next_version):
-            raise DamagedError(
+            raise MismatchError(
                 f"stream {name.decode(errors='replace')!r} has a row at version {next_version} after one of {count} "
                 f"events at version {version}"
             )

@@ -10,7 +10,7 @@ from rewind_cluster.protocol.client_messages import Limit
 
 @dataclass(slots=True)
 class ContextCounters:
-    """What a context has used of this node since the process started."""
+    """A context's usage counters on this node since the process started."""
 
     appends: int = 0  # accepted as a leader
     appended_bytes: int = 0  # the size of their events

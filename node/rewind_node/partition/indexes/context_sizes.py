@@ -1,4 +1,4 @@
-"""Context sizes: the bytes that each context's entries take in one replica's log, before any compression.
+"""Context sizes: the size in bytes of each context's entries in one replica's log, before any compression.
 
 The count is an index, which is stored with each checkpoint and rebuilt with the others. A stored row has the size of
 its context's entries up to the checkpoint, as they are now. Compaction rewrites only such entries, and corrects the

@@ -128,7 +128,8 @@ def show(tx: Connection, value: Order | Tombstone, event: rewind.Event) -> None:
         case Erased(current_type="Placed"):
             tx.execute("INSERT INTO orders VALUES (?, NULL, 'Placed')", (event.stream,))
         case Tombstone():
-            tx.execute("UPDATE orders SET buyer = NULL WHERE id = ?", (event.stream,))
+            if value.covers(1, "buyer"):  # `Placed` is version 1.
+                tx.execute("UPDATE orders SET buyer = NULL WHERE id = ?", (event.stream,))
         case _:
             tx.execute("UPDATE orders SET status = ? WHERE id = ?", (event.type, event.stream))
 

@@ -6,7 +6,8 @@ closes after its last partition.
 
 A link is *stalled* while a follower answers heartbeats on the main link, but nothing shows that the bulk link moves:
 no append is acknowledged, no hello is answered, and the kernel gets no more of its backlog through. Such a link is
-given up after a timeout. A proxy's buffers can hide the progress of a slow link, so the next one gets twice the time.
+given up after a timeout. A proxy's buffers can hide the progress of a slow link, so the next one gets twice the time,
+but no more than a very slow link would need for all that was sent on it.
 """
 
 from collections.abc import Callable
@@ -16,6 +17,7 @@ from rewind_node.network.peers import BULK_BYTES, STALL_TIMEOUT_S, BulkLink, Lin
 
 IDLE_S = 5  # far less than proxies allow an idle connection, and far more than a new one takes
 STALL_TIMEOUT_MAX_S = 300  # the largest append takes a quarter of this at 1 Mbit/s
+SLOWEST_DELAY_S, SLOWEST_BYTES_PER_S = 16, 8000  # A link that is slower still cannot be told from a lost one.
 
 # Returns the progress of a node's replica of a partition, if this node leads it.
 FindProgress = Callable[[int, str], Progress | None]
@@ -40,7 +42,7 @@ class BulkMonitor:
             followers = {partition: progress for partition, progress in found.items() if progress is not None}
             self._time_stall(bulk, followers)
             _release_partitions(bulk, followers)
-            if bulk.stalled_s >= link.stall_timeout_s:
+            if bulk.stalled_s >= min(link.stall_timeout_s, SLOWEST_DELAY_S + bulk.sent_bytes // SLOWEST_BYTES_PER_S):
                 link.stall_timeout_s = min(2 * link.stall_timeout_s, STALL_TIMEOUT_MAX_S)
                 self._peers.close_bulk(link)
                 lost.append(link)

@@ -96,6 +96,7 @@ class BulkLink(Link):
     partitions: dict[int, int] = field(default_factory=dict)
     waiting: list[Frames] = field(default_factory=list)
     waits_since_us: int | None = None
+    sent_bytes: int = 0
     stalled_s: int = 0
     longest_stall_s: int = 0  # of those that have ended
     # What `bulk_monitor` saw at its last check. `awaited`: the match index of each partition with appends in flight.
@@ -415,6 +416,7 @@ def send_bulk(peers: Peers, bulk: BulkLink, frames: Frames, now_us: int) -> None
     If that takes too long, the messages go to the main link. No timer is needed, because a leader that waits for an
     answer sends an empty append with each heartbeat, which calls this function again.
     """
+    bulk.sent_bytes += sum(map(len, frames))
     if bulk.node is not None:
         peers.to_links.append((bulk.address, frames))
         return

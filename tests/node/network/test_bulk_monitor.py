@@ -12,7 +12,7 @@ from rewind_cluster.raft.raft import Raft
 from rewind_cluster.util.traffic import Traffic
 from rewind_node.core.steady import SteadyReplicas
 from rewind_node.health.status import status
-from rewind_node.network import peers
+from rewind_node.network import bulk_monitor, peers
 from rewind_node.network.bulk_monitor import IDLE_S
 from rewind_node.network.frames import BULK_SUFFIX
 from rewind_node.network.peers import BULK_BYTES, STALL_TIMEOUT_S
@@ -178,6 +178,22 @@ def test_a_loss_does_not_delay_the_notice_of_the_next(cluster, client, proxy, la
     proxy.losses = 2
 
     cluster.until(send(client, large), (STALL_TIMEOUT_S + 2) * SECOND)
+
+
+def test_after_many_losses_a_link_gets_only_the_time_that_its_bytes_could_need(
+    cluster, client, proxy, large, monkeypatch
+):
+    monkeypatch.setattr(bulk_monitor, "SLOWEST_DELAY_S", 1)
+    monkeypatch.setattr(bulk_monitor, "SLOWEST_BYTES_PER_S", BULK_BYTES // 2)
+    for link in cluster.leader(1).state.peers.links.values():
+        link.stall_timeout_s = bulk_monitor.STALL_TIMEOUT_MAX_S
+    proxy.losses = 1
+
+    is_committed = send(client, large)
+    cluster.turns(4 * SECOND)
+
+    assert redials(cluster) == 0
+    cluster.until(is_committed, 4 * SECOND)
 
 
 def test_a_slow_bulk_link_is_kept_while_the_kernel_sends(cluster, client, proxy, large):

@@ -53,6 +53,19 @@ PLANTS = (
         "test_a_slow_bulk_link_whose_progress_is_hidden_gets_through_and_is_not_interrupted_again",
     ),
     _plant(
+        "stall timeout ignores the size",
+        "the timeout doubles however little was sent; a series of losses stalls a partition for minutes",
+        Change(
+            BulkMonitor.check,
+            """
+            - if bulk.stalled_s >= min(link.stall_timeout_s, SLOWEST_DELAY_S + bulk.sent_bytes // SLOWEST_BYTES_PER_S):
+            + if bulk.stalled_s >= link.stall_timeout_s:
+            """,
+        ),
+        BULK,
+        "test_after_many_losses_a_link_gets_only_the_time_that_its_bytes_could_need",
+    ),
+    _plant(
         "stall timeout never shrinks",
         "a lost bulk link lengthens the timeout for good; each loss stalls a partition for twice as long",
         Change(

@@ -70,7 +70,7 @@ NO_DIGEST = bytes(DIGEST_BYTES)  # The first entry's `previous_digest`.
 class EntryKind(IntEnum):
     """The kind of an entry's body."""
 
-    NOOP = 1  # A new leader's first entry.
+    NOOP = 1  # An empty entry, such as a new leader's first.
     MEMBERSHIP = 2  # The Raft group's voters and learners from this entry on.
     RECORDS = 3  # Appends and other records; see `rewind_cluster.records`.
 

@@ -7,10 +7,12 @@ from planted.catalogue import PLANTS
 from planted.hunt import hunt
 from simulator.clients.workload import Workload
 from simulator.faults import kinds, reverted_disks, scattered_damage
+from simulator.faults.cache_misses import with_misses
 from simulator.findings import DISCARDED_TOO_SOON, FALSELY_WELL, LAST_COPY_LOST, NO_SERVICE
 from simulator.network import CALM
 from simulator.plan import Fault, Operation
 from simulator.profiles import draw_plan
+from simulator.reverts import DIVERGED
 from simulator.run import run
 
 from rewind_node.storage.base.layout import U64, log_table
@@ -39,6 +41,13 @@ def test_the_last_copy_is_kept_if_a_gap_of_the_same_term_covers_its_end():
 
     assert not outcome.findings
     assert any("its snapshot has other positions" in line for line in outcome.trace_lines)
+
+
+def test_a_follower_whose_log_continues_the_idle_leaders_in_the_same_term_is_marked():
+    outcome = run(with_misses(draw_plan(761_489)), keep_trace=True)
+
+    assert not outcome.findings
+    assert any(f"{DIVERGED} partition=0" in line for line in outcome.trace_lines)
 
 
 def test_damage_that_nobody_reads_on_any_replica_is_repaired_before_the_logs_are_compared(monkeypatch):

@@ -207,6 +207,11 @@ class Raft(Elector):
         leadership.adopt(change)
         return entry
 
+    def propose_noop(self) -> Entry:
+        """Append an empty entry and return it, or raise `NotLeaderError`, also during a transfer."""
+        self._require_leadership()
+        return self._append(EntryKind.NOOP, timestamp=self.log.last_timestamp + 1)
+
     def read(self) -> int:
         """Return the number of the read-index round that the next `take` begins, or raise `NotLeaderError`."""
         if self._leadership is None:

@@ -55,6 +55,7 @@ def _row(state: State, replica: Replica) -> ReplicaReport:
         changing=leads and (raft.membership.joint or raft.membership_index > raft.commit),
         match_replicas=list(matches) if leads else None,
         events_per_minute=state.activity.events_per_minute(partition, state.now_us),
+        last_index=raft.log.last_index,
     )
 
 

@@ -12,6 +12,7 @@ from rewind_cluster.raft import acceptance
 from rewind_cluster.raft.log import RaftLog
 from rewind_node.core.damaged_replicas import DamagedReplicas
 from rewind_node.core.handlers.peer_protocol import PeerProtocol
+from rewind_node.core.replicas import Replicas
 from rewind_node.formation import other_clusters
 from rewind_node.formation.revert_detection import RevertDetector
 from rewind_node.health import reverts
@@ -85,6 +86,13 @@ PLANTS = (
         "the last copy of acknowledged events is overwritten",
         1,
         *NO_DIVERGENCE,
+    ),
+    _plant(
+        "idle leader hides a longer log",
+        "a leader ignores that a follower has more entries of its term than itself",
+        "lost entries are not reported while their partition is idle",
+        1,
+        Returns(Replicas.probe_longer_logs),
     ),
     _plant(
         "gap hides a diverged log",
@@ -212,6 +220,10 @@ SHOWN_BY_TEST = {
         "test_an_entry_of_a_known_index_and_term_with_another_digest_is_a_conflict",
     ),
     "repair overwrites a diverged log": (DIVERGED, "test_a_repair_does_not_overwrite_a_log_that_has_also_diverged"),
+    "idle leader hides a longer log": (
+        "simulation/test_reverted_disks.py",
+        "test_a_follower_whose_log_continues_the_idle_leaders_in_the_same_term_is_marked",
+    ),
     "gap hides a diverged log": (
         "simulation/test_reverted_disks.py",
         "test_the_last_copy_is_kept_if_a_gap_of_the_same_term_covers_its_end",

@@ -245,6 +245,8 @@ class Health:
                 continue
             voter = replica.raft.replica
             target = self._targets.get((partition, voter), 0)
+            if self._world.last_copies:  # The leader of a second history cannot supply the entries of the first.
+                target = min(target, self._world.replica(leader, partition).raft.commit)
             if voter in group.membership.voters and replica.raft.log.last_index < target:
                 yield Weakness(partition, f"its replica lacks entry {target}")
 

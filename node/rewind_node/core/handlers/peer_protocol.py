@@ -565,6 +565,7 @@ class PeerProtocol:
             if self._state.peers.is_up(sender):
                 self._state.failure_detector.record_response(sender, self._state.now_us)
             receive(self._state, sender, report)
+            self._replicas.probe_longer_logs(report.status.replicas)
             if incarnation is not None:
                 self.revert_detector.reported(incarnation.node, message)
         elif incarnation is not None:

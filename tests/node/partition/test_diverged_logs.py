@@ -1,18 +1,23 @@
 """A log that is intact and committed is never overwritten, whatever a leader has in its place."""
 
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 from node_cores.cluster import Cluster
 from node_cores.reverts import WITNESSED_MS, begin_second_history, copied, digests, put_back, write
 from node_storage.corruption import flip
 
+from rewind_cluster.entry import Entry
 from rewind_cluster.protocol.client_messages import Code, GetVersion
+from rewind_cluster.raft.raft import Raft
 from rewind_node.formation.log_report import read_log_report
 from rewind_node.formation.revert_detection import RevertDetector
 from rewind_node.health.status import status
+from rewind_node.partition.deletion.entry_compaction import as_gap
 from rewind_node.placement import replica_lifecycle
 from rewind_node.placement.controller import Controller
+from rewind_node.placement.leader_transfer import LeaderBalancer
 from rewind_node.placement.withdrawn_logs import WithdrawnLogs
 from rewind_node.state.write_counts import accept_as_current
 from rewind_node.storage.log.prepared import Prepared, Recovery
@@ -89,6 +94,48 @@ def test_a_repair_does_not_overwrite_a_log_that_has_also_diverged(cluster, befor
 
     assert Store(holder.engine).last_index(partition) == len(intact)
     assert intact[-2] in Store(holder.engine).entry(partition, len(intact))
+
+
+def start_and_elect(cluster, candidate, voter):
+    """Start two hosts, of which only one campaigns, so that no split vote raises a term."""
+    candidate.start(), voter.start()
+    tick, passive = Raft.tick, [replica.raft for replica in voter.state.replicas.values()]
+    with patch.object(Raft, "tick", lambda raft, now_us: raft in passive or tick(raft, now_us)):
+        cluster.turns(4000)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("no_witnesses")
+@pytest.mark.parametrize("is_compacted", [False, True], ids=["not applied", "in a gap"])
+def test_a_longer_log_of_the_idle_leaders_own_term_is_kept_and_reported(cluster, monkeypatch, is_compacted):
+    monkeypatch.setattr(LeaderBalancer, "work", lambda _: None)
+    (holder, reverted, absent), partition = cluster.hosts, cluster.partition_of("order-1")
+    write(cluster, "common")
+    cluster.turns(WITNESSED_MS)
+    for host in cluster.hosts:
+        host.crash()
+    snapshot = copied(reverted.engine)
+    start_and_elect(cluster, reverted, holder)
+    common = digests(holder, partition)
+    for number in range(8):
+        write(cluster, f"lost-{number}")
+    cluster.turns(11_000 if is_compacted else WITNESSED_MS)
+    holder.crash(), put_back(reverted, snapshot)
+    start_and_elect(cluster, reverted, absent)
+    assert digests(reverted, partition) == common
+    if is_compacted:
+        store = Store(holder.engine)
+        *lost, last = map(Entry.decode, store.scan_entries(partition, len(common) + 1, store.last_index(partition)))
+        store.replace_entry(partition, as_gap(lost, last.index))
+        store.commit()
+    before = digests(holder, partition)
+
+    holder.start()
+    cluster.turns(3000)
+
+    assert "node n1: its log has diverged" in status(absent.state)["attention"][0]
+    assert holder.state.repairs[partition].diverged == len(common) + 1
+    assert digests(holder, partition) == before
 
 
 def test_a_witness_keeps_even_the_entries_that_it_does_not_know_as_committed(cluster):

@@ -10,10 +10,10 @@ from simulator.profiles import draw_plan
 from planted.plant import Change, Plant, Returns
 from rewind_cluster.raft import acceptance
 from rewind_cluster.raft.log import RaftLog
+from rewind_cluster.raft.raft import Raft
 from rewind_node.core.damaged_replicas import DamagedReplicas
 from rewind_node.core.handlers.peer_protocol import PeerProtocol
-from rewind_node.core.replicas import Replicas
-from rewind_node.formation import other_clusters
+from rewind_node.formation import longer_logs, other_clusters
 from rewind_node.formation.revert_detection import RevertDetector
 from rewind_node.health import reverts
 from rewind_node.partition.repair import Repair
@@ -92,7 +92,20 @@ PLANTS = (
         "a leader ignores that a follower has more entries of its term than itself",
         "lost entries are not reported while their partition is idle",
         1,
-        Returns(Replicas.probe_longer_logs),
+        Returns(Raft.propose_noop),
+    ),
+    _plant(
+        "own gap hides a longer log",
+        "a leader keeps its term although a follower has committed more of it",
+        "the follower acknowledges entries that it does not store",
+        1,
+        Change(
+            longer_logs.probe_longer_logs,
+            """
+            - if row.commit > raft.log.last_index:
+            + if False:
+            """,
+        ),
     ),
     _plant(
         "gap hides a diverged log",
@@ -221,9 +234,10 @@ SHOWN_BY_TEST = {
     ),
     "repair overwrites a diverged log": (DIVERGED, "test_a_repair_does_not_overwrite_a_log_that_has_also_diverged"),
     "idle leader hides a longer log": (
-        "simulation/test_reverted_disks.py",
-        "test_a_follower_whose_log_continues_the_idle_leaders_in_the_same_term_is_marked",
+        DIVERGED,
+        "test_a_longer_log_of_the_idle_leaders_own_term_is_kept_and_reported",
     ),
+    "own gap hides a longer log": (DIVERGED, "test_a_longer_log_of_the_idle_leaders_own_term_is_kept_and_reported"),
     "gap hides a diverged log": (
         "simulation/test_reverted_disks.py",
         "test_the_last_copy_is_kept_if_a_gap_of_the_same_term_covers_its_end",

@@ -59,6 +59,7 @@ from rewind_node.exits import RemovedNodeError, UsageError
 from rewind_node.formation.bootstrap import NO_REPLICAS, check_record, option_conflict
 from rewind_node.formation.clone_detection import CloneDetector
 from rewind_node.formation.joining import REMOVED, Joining, is_rolled_back, refusal_for
+from rewind_node.formation.longer_logs import probe_longer_logs
 from rewind_node.formation.other_clusters import OtherClusters
 from rewind_node.formation.peer_discovery import members_at, seeds_to_share
 from rewind_node.formation.prepared_node import PreparedNode, refusal_by_member
@@ -565,7 +566,7 @@ class PeerProtocol:
             if self._state.peers.is_up(sender):
                 self._state.failure_detector.record_response(sender, self._state.now_us)
             receive(self._state, sender, report)
-            self._replicas.probe_longer_logs(report.status.replicas)
+            probe_longer_logs(self._state, sender, report.status.replicas)
             if incarnation is not None:
                 self.revert_detector.reported(incarnation.node, message)
         elif incarnation is not None:

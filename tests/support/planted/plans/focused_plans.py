@@ -10,7 +10,7 @@ from itertools import cycle
 
 from simulator.clients.operations import FIRST_US
 from simulator.deletions.tags import made_plans as tags
-from simulator.plan import Fault, Plan
+from simulator.plan import Fault, Operation, Plan
 from simulator.profiles import draw_plan
 
 from planted import reverts
@@ -47,9 +47,30 @@ def _late_single_appends(number: int) -> Plan:
     return replace(plan, shape=replace(plan.shape, elastic=True))
 
 
+def _version_fits_later(number: int) -> Plan:
+    """Let a retry be refused for its version, which another client then makes right before the first attempt comes."""
+    options = {"context": "default", "timeout_ms": 2_000, "again": 0, "padding_bytes": 0}
+    appends = ((900, 1, "any"), (1_300, 0, "any"), (1_401, 0, "ahead"), (2_000, 1, "any"))
+    operations = tuple(
+        Operation(own, at_ms * 1000, client, "append", options | {"parts": [["account-1", 1, expected]]})
+        for own, (at_ms, client, expected) in enumerate(appends, 1)
+    )
+    shape = replace(two_leaders_plan().shape, short=True, duration_us=3_000_000)
+    return Plan(number + 1, shape, (Fault(1_400_000, "late-attempts", (), 800_000, 0),), operations)
+
+
+def _clones(number: int) -> Plan:
+    """Start a clone beside its original, which then crashes."""
+    host = (number % 3,)
+    faults = Fault(3_600_000, "copy", host, 4_300_000, number), Fault(4_600_000, "crash", host, 3_000_000, number)
+    return replace(_deposed_leaders(number), faults=faults)
+
+
 FAMILIES: dict[str, Callable[[int], Plan]] = {
     "late requests": _late_requests,
     "late single appends": _late_single_appends,
+    "a version that fits later": _version_fits_later,
+    "clones": _clones,
     "deposed leaders": _deposed_leaders,
     **tags.FAMILIES,
     **reverts.FAMILIES,
@@ -58,9 +79,11 @@ FAMILY_OF = {
     "epoch rule dropped": "late requests",
     "low-water mark ignored": "late requests",
     "refusal final with a copy open": "late requests",
-    "refused copy taken later": "late requests",
+    "refused copy taken later": "a version that fits later",
     "single append without the duplicate check": "late single appends",
     "single append judged without the tail": "late single appends",
+    "copy heard beside its original": "clones",
+    "copy comes back in its original's place": "clones",
     "index rows left after truncation": "deposed leaders",
     "read_all without a round": "deposed leaders",
     "single append outside the overlay": "unapplied events",

@@ -117,18 +117,19 @@ def keep_stock(value: Order | Tombstone, event: rewind.Event) -> dict[str, Calla
 
 # The read model.
 
-SCHEMA = "CREATE TABLE IF NOT EXISTS orders (id PRIMARY KEY, buyer, status)"
+SCHEMA = "CREATE TABLE IF NOT EXISTS orders (id PRIMARY KEY, buyer, status, placed_version)"
 
 
 def show(tx: Connection, value: Order | Tombstone, event: rewind.Event) -> None:
     """Keep a row for each order."""
     match value:
         case Placed(buyer):
-            tx.execute("INSERT INTO orders VALUES (?, ?, 'Placed')", (event.stream, buyer))
+            tx.execute("INSERT INTO orders VALUES (?, ?, 'Placed', ?)", (event.stream, buyer, event.version))
         case Erased(current_type="Placed"):
-            tx.execute("INSERT INTO orders VALUES (?, NULL, 'Placed')", (event.stream,))
+            tx.execute("INSERT INTO orders VALUES (?, NULL, 'Placed', ?)", (event.stream, event.version))
         case Tombstone():
-            if value.covers(1, "buyer"):  # `Placed` is version 1.
+            row = tx.execute("SELECT placed_version FROM orders WHERE id = ?", (event.stream,)).fetchone()
+            if row and value.covers(row[0], "buyer"):
                 tx.execute("UPDATE orders SET buyer = NULL WHERE id = ?", (event.stream,))
         case _:
             tx.execute("UPDATE orders SET status = ? WHERE id = ?", (event.type, event.stream))

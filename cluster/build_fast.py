@@ -3,6 +3,7 @@
     python cluster/build_fast.py    # in a checkout, after the sources have changed; arguments go to the compiler
 
 If the build fails, the install continues without it and prints why. With REWIND_BUILD_NATIVE=1 that is an error.
+CC, CFLAGS and LDSHARED have their usual meanings.
 """
 
 import os
@@ -39,7 +40,8 @@ def build(directory: Path, *flags: str) -> Path:
     if not shutil.which(compiler[0]) or not (headers / "Python.h").exists():
         raise NotBuiltError(NEEDS)
     checksum = runpy.run_path(str(SOURCES / "__init__.py"))["sources_checksum"]()
-    options = ["-O2", "-g0", "-fPIC", "-fwrapv", "-DNDEBUG", f"-DSOURCES_CHECKSUM={checksum}u", f"-I{headers}", *flags]
+    options = ["-O2", "-g0", "-fPIC", "-fwrapv", "-DNDEBUG", f"-DSOURCES_CHECKSUM={checksum}u", f"-I{headers}"]
+    options += [*shlex.split(os.environ.get("CFLAGS", "")), *flags]
     with TemporaryDirectory(dir=directory) as scratch:
         translated, library = Path(scratch, "_fast.c"), Path(scratch, LIBRARY)
         _run(sys.executable, "-m", "cython", SOURCES / "_fast.pyx", "-o", translated)

@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 ROOT = Path(__file__).resolve().parents[1]
 OLDEST_PLATFORM = "manylinux_2_28"  # auditwheel refuses a module that needs a newer glibc, and adds older tags.
 # An interpreter's own command for linking may name its directory, in which users' machines would then seek libraries.
-BUILD_VARIABLES = {"REWIND_BUILD_NATIVE": "1", "LDSHARED": "cc -shared -Wl,-z,relro"}
+BUILD_VARIABLES = {"REWIND_BUILD_NATIVE": "1", "CFLAGS": "", "LDSHARED": "cc -shared -Wl,-z,relro"}
 LOADS = "from rewind_cluster.fast import NATIVE; assert NATIVE, 'the native module does not load'"
 
 

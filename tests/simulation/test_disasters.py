@@ -1,11 +1,9 @@
-"""Backups, restores and recoveries under faults: a few seeds are clean, and the planted bugs are found."""
+"""Backups, restores and recoveries under faults: a few seeds are clean."""
 
 from collections import Counter
 
 import pytest
-from planted import disasters
-from planted.hunt import hunt
-from planted.plans.disaster_plans import PLANS, SHOWN_BY
+from planted.plans.disaster_plans import PLANS
 from simulator.disasters.plans import CIRCUMSTANCES, DISASTERS, FIRST_SEED, SPLIT_SEEDS
 from simulator.plan import from_json
 from simulator.profiles import draw_plan
@@ -51,16 +49,6 @@ def test_a_stored_plan_takes_the_same_course_through_all_generations() -> None:
 
     assert first.counts["faults"]["total-loss"] == 1
     assert again.trace_hash == first.trace_hash
-
-
-# `test_planted_on_plans.py` looks for all bugs that have a plan.
-@pytest.mark.parametrize(
-    "plant", [each for each in disasters.PLANTS if each.name not in SHOWN_BY], ids=lambda each: each.name
-)
-def test_a_planted_bug_without_a_plan_is_found_by_its_test(plant) -> None:
-    catch = hunt(plant, seeds_max=0)
-
-    assert catch.good, catch
 
 
 # Split clusters.

@@ -1,7 +1,6 @@
 """The checker stays sharp: bugs planted in the code as it is shipped are found.
 
-Here are only those that almost any seed shows, because each change of the product changes which seeds show the others.
-`python tests/support/plant.py` hunts them all.
+Here are only a few that are found quickly. `tox -e planted` hunts them all.
 """
 
 import pytest
@@ -12,23 +11,7 @@ from planted.two_leaders import two_leaders_plan
 from simulator import short_runs
 from simulator.run import run
 
-pytestmark = pytest.mark.xdist_group(__name__)  # Bugs share plans, and a worker runs each without a bug only once.
-
-SEEDS_MAX = 10  # the first three show each of them; drawing runs in another way must not break this
-SHORT_SEEDS_MAX = 40
-ON_SHORT_RUNS = (
-    "idempotent append compares IDs alone",
-    "idempotent append without a condition",
-    "retry recognised by IDs alone",
-    "stale mark written all the same",
-    "stream subscription starts at its beginning",
-    "subscriber attached without the history",
-)
-BEGIN_AT = {  # the first seed of each bug's hunt
-    "at_least ignored": 1,
-    "live voter demoted first": 100_001,
-    "resumed one too late": 100_001,
-}
+SEEDS_MAX = 40
 FORSAKEN = (
     "acknowledged by index alone",
     "applied before it is committed",
@@ -38,16 +21,21 @@ FORSAKEN = (
 )
 
 
-@pytest.mark.parametrize("name", BEGIN_AT)
+def test_every_planted_bug_fits_the_code() -> None:
+    misfits = []
+    for name, plant in PLANTS.items():
+        try:
+            with planted(plant):
+                pass
+        except PlantError as error:
+            misfits.append(f"{name}: {error}")
+
+    assert misfits == []
+
+
+@pytest.mark.parametrize("name", ["stale mark written all the same", "stream subscription starts at its beginning"])
 def test_a_planted_bug_is_found_and_its_seed_is_clean_without_it(name: str) -> None:
-    catch = hunt(PLANTS[name], SEEDS_MAX, BEGIN_AT[name])
-
-    assert catch.good, catch
-
-
-@pytest.mark.parametrize("name", ON_SHORT_RUNS)
-def test_a_planted_bug_is_found_on_short_runs(name: str) -> None:
-    catch = hunt(PLANTS[name], SHORT_SEEDS_MAX, short_runs.FIRST_SEED)
+    catch = hunt(PLANTS[name], SEEDS_MAX, short_runs.FIRST_SEED)
 
     assert catch.good, catch
 

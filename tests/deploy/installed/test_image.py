@@ -35,7 +35,9 @@ APPEND = "rewind --timeout 60 append greetings --type Said --data"
 @pytest.fixture(scope="module")
 def default_command(buildah: Buildah) -> list[str]:
     """Build the image as the top of its file says, and return what its containers run."""
-    buildah("commit", "--rm", buildah.debian(), "debian:12-slim")
+    base = buildah.debian()
+    buildah("config", "--env=CFLAGS=-O0", base)  # Optimizing the native module would take most of a minute.
+    buildah("commit", "--rm", base, "debian:12-slim")
     ((build,),) = commands(DOCKERFILE)
     buildah("build", "--pull-never", *build.removeprefix("docker build").split())
     return json.loads(buildah("inspect", "--type=image", IMAGE))["OCIv1"]["config"]["Cmd"]

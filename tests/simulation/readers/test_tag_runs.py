@@ -8,10 +8,8 @@ import pytest
 from histories.gone_before import find_remains
 from histories.tag_model import tags_of
 from histories.uncompacted import LoggedEvent, UncompactedLogs
-from planted.catalogue import PLANTS
-from planted.hunt import hunt
 from planted.plant import Change, Plant, planted
-from simulator.deletions.tags.made_plans import FAMILIES
+from simulator.deletions.tags.made_plans import FAMILIES, SITUATIONS
 from simulator.deletions.tags.plans import FIRST_SEED
 from simulator.findings import SUBSCRIPTION_MISSES
 from simulator.plan import from_json
@@ -40,22 +38,6 @@ EXERCISED = (
     "split clusters",
     "calls refused before the upgrade",
     "upgrades from level 5",
-)
-QUICK = (
-    "overlay ignored",
-    "overlay without deletions",
-    "overlay forgets at commit",
-    "condition decided before inherited entries",
-    "condition refused without a round",
-    "failed condition not logged",
-    "undecided condition not logged",
-    "after moved onto the match",
-    "repetition compared without tags",
-    "condition skipped beside a mark",
-    "skip leaves the timestamp behind",
-    "every context indexed",
-    "tracing repacks the tags",
-    "condition sent to an old leader",
 )
 
 
@@ -92,11 +74,9 @@ def test_a_stored_plan_is_the_drawn_one() -> None:
     assert from_json(plan.to_json()) == plan
 
 
-@pytest.mark.parametrize("name", QUICK)
-def test_a_planted_bug_is_found_and_its_plan_is_clean_without_it(name: str) -> None:
-    catch = hunt(PLANTS[name], SEEDS_MAX)
-
-    assert catch.good, catch
+@pytest.mark.parametrize("name", SITUATIONS)
+def test_a_plan_for_planted_bugs_is_clean_without_them(name: str) -> None:
+    assert not run(FAMILIES[name](0)).findings
 
 
 def test_a_subscription_by_query_that_misses_an_event_is_found() -> None:

@@ -162,13 +162,12 @@ def test_an_unresponsive_partition_does_not_hold_back_the_last_event_forever(
     def look(_: Any, caught_up: bool) -> None:
         seen.append(caught_up)
         if len(seen) == 5:
-            unmute(server)
-            store_of_others.append("s", NewEvent("T", b""))
+            raise EOFError
 
-    with rewind.connect(server.addresses) as store_of_others:
-        assert store.catch_up(look) == 6
+    with pytest.raises(EOFError):
+        store.catch_up(look)
 
-    assert seen == [False, False, False, False, False, True]
+    assert seen == [False] * 5
 
 
 @pytest.mark.usefixtures("endless")

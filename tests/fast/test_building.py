@@ -2,6 +2,7 @@
 
 import os
 import re
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -37,6 +38,21 @@ def test_the_build_fails_if_the_native_module_is_required_and_cannot_be_compiled
     assert built.returncode != 0
     assert "needs a C compiler" in built.stderr
     assert not list(tmp_path.iterdir())
+
+
+def test_cflags_override_the_default_options_of_the_compiler(tmp_path, monkeypatch):
+    build, commands = runpy.run_path(str(ROOT / "cluster/build_fast.py"))["build"], []
+
+    def run(*command):
+        commands.append(command)
+        command[-1].touch()
+
+    monkeypatch.setitem(build.__globals__, "_run", run)
+    monkeypatch.setenv("CFLAGS", "-O0 '-I/with space'")
+
+    build(tmp_path)
+
+    assert commands[-1].index("-O2") < commands[-1].index("-O0") < commands[-1].index("-I/with space")
 
 
 def test_the_module_needs_no_newer_glibc_than_the_wheels_promise(native) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 import pytest
-from installing.containers import Buildah, Container, run, site_of
+from installing.containers import COMMAND_POLL_S, Buildah, Container, run, site_of
 from installing.deploy_files import (
     BACKUP_UNIT,
     GATEWAY_UNIT,
@@ -71,7 +71,7 @@ class Machines:
         return [each["metric"] for each in answer["data"]["result"] if each["value"][1] != "NaN"]
 
     def wait_answered(self, query: str) -> None:
-        eventually(lambda: bool(self.ask(query)), f"Prometheus has an answer to {query}")
+        eventually(lambda: bool(self.ask(query)), f"Prometheus has an answer to {query}", poll_s=COMMAND_POLL_S)
 
 
 def before_systemctl(lines: list[str]) -> list[str]:

@@ -19,6 +19,7 @@ from real_nodes.cluster import WAIT_MAX_S, eventually
 from installing.deploy_files import ROOT
 
 LEFT_OUT = ("doc", "info", "locale", "man")  # of /usr/share, as in Debian's slim images
+COMMAND_POLL_S = 2.0  # Each try starts a program, which takes the CPU from the service that it waits for.
 GET = "import sys, urllib.request; sys.stdout.buffer.write(urllib.request.urlopen(sys.argv[1]).read())"
 
 
@@ -93,7 +94,7 @@ class Container:
             sys.stdout.write(output[-300:])  # shown if the test fails
             return words in output
 
-        eventually(is_said, f"`{command}` says {words!r}")
+        eventually(is_said, f"`{command}` says {words!r}", poll_s=COMMAND_POLL_S)
 
     def start(self, *command: str) -> None:
         """Start the service. What it prints is the test's output."""

@@ -18,12 +18,14 @@ WAIT_MAX_S = 90.0  # generous, because other tests and programs share the machin
 POLL_S = 0.02
 
 
-def eventually(condition: Callable[[], bool], complaint: str, timeout_s: float = WAIT_MAX_S) -> None:
+def eventually(
+    condition: Callable[[], bool], complaint: str, timeout_s: float = WAIT_MAX_S, poll_s: float = POLL_S
+) -> None:
     """Wait until a condition holds; on a timeout, fail with `complaint`, which describes it."""
     give_up = time.monotonic() + timeout_s
     while not condition():
         assert time.monotonic() < give_up, f"timed out after {timeout_s:.0f} s waiting until {complaint}"
-        time.sleep(POLL_S)
+        time.sleep(poll_s)
 
 
 class RealCluster(LocalCluster):

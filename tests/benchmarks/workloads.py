@@ -33,7 +33,7 @@ LAUNCHER = (
 )
 LEAD_S = 0.03  # from handing out tasks to their start: the processes are idle and wait for them
 SETTLE_S = 0.15  # between workloads, so that one does not pay for the background work of the one before
-COMMAND_EVENTS = 2560  # Each client process fills streams with this many, and at least one stream for each connection.
+COMMAND_EVENTS = 2560  # Each client process fills streams with up to this many, but at least one for each connection.
 READERS_WARM_UP_S = 1.0  # A group needs this long to claim its partitions.
 CONNECTIONS_WARM_UPS = 6  # each new connection has to reach every partition once
 KILL_AFTER_S = 0.3
@@ -186,7 +186,7 @@ class Session:
         if workload in (READ, READ_BATCHED):
             return self._read(fleet, workload)
         if workload.history:
-            count = max(workload.connections, COMMAND_EVENTS // workload.history)
+            count = max(workload.connections, min(COMMAND_EVENTS, sizes.events) // workload.history)
             streams = [EventSpec(new_tag("command"), sizes.event_bytes, 1, "exact", count) for _ in fleet.processes]
             fleet.prepare([FillTask(each, workload.history) for each in streams])
         if workload.readers:

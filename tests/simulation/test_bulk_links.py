@@ -1,6 +1,7 @@
 """Whole clusters under seeded faults, in which nearly every append uses a bulk connection."""
 
 import pytest
+from long_runs import long_only
 from simulator.profiles import draw_plan
 from simulator.run import run
 
@@ -10,7 +11,7 @@ from rewind_node.network.peers import BulkLink, Link, Peers
 SMALL_BYTES = 300  # an append of one event
 
 
-@pytest.mark.parametrize("seed", [2, 9])  # of the profiles "cuts" and "elections"
+@pytest.mark.parametrize("seed", [2, *long_only(9)])  # of the profiles "cuts" and "elections"
 def test_every_promise_holds_while_entries_and_heartbeats_take_different_ways(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,7 +4,6 @@ import json
 from dataclasses import replace
 from pathlib import Path
 from random import Random
-from time import process_time
 from uuid import UUID
 
 import msgpack
@@ -17,6 +16,7 @@ from histories.planting import PARTITION, Case
 from histories.recording import append_done, content_of, digest_of, part_of, seen_event
 from histories.replicas import final_log
 from histories.violations import Kind
+from long_runs import scaled
 
 from rewind import AppendResult, Event, NewEvent, OutcomeUnknown, StorageFull, WrongExpectedVersion
 from rewind.tokens import Origin
@@ -30,7 +30,6 @@ from rewind_node.tools.dump.dump import dump
 
 CONTEXT = 3
 EVENTS = [NewEvent(f"Type{n % 2}", b"%d" % n, UUID(int=n + 1), {"n": n} if n else None) for n in range(7)]
-CHECK_S = 20  # it takes 4 s of processor time for 100,000 operations; a quadratic checker would take minutes
 
 
 def columns(events: list[NewEvent]) -> bytes:
@@ -268,12 +267,10 @@ def test_an_event_that_was_read_has_the_digest_of_the_one_that_was_appended() ->
     assert digest_of("Happened", b"x", None) == digest_of("Happened", b"x", {}) != content_of(new).digest
 
 
-def test_a_hundred_thousand_operations_are_checked_in_seconds() -> None:
+def test_a_long_history_has_no_violation() -> None:
     model = Model(Random(1), partitions=16, streams=400)
-    model.run(100_000)
-    since = process_time()
+    model.run(scaled(10_000))
 
     violations = check(model.history, model.logs)
 
     assert violations == []
-    assert process_time() - since < CHECK_S

@@ -3,6 +3,7 @@
 from collections import Counter
 
 import pytest
+from long_runs import long_only
 from planted.plans.disaster_plans import PLANS
 from simulator.disasters.plans import CIRCUMSTANCES, DISASTERS, FIRST_SEED, SPLIT_SEEDS
 from simulator.plan import from_json
@@ -12,7 +13,7 @@ from simulator.run import run
 from rewind_node.tools.restore.splitting import Splitter
 
 
-@pytest.mark.parametrize("seed", range(FIRST_SEED + 1, FIRST_SEED + 6, 2))
+@pytest.mark.parametrize("seed", [FIRST_SEED + 1, FIRST_SEED + 3, *long_only(FIRST_SEED + 5)])
 def test_every_invariant_holds_across_disasters(seed: int) -> None:
     outcome = run(draw_plan(seed))
 
@@ -56,7 +57,7 @@ def test_a_stored_plan_takes_the_same_course_through_all_generations() -> None:
 ORDINARY, WITH_DELETIONS = SPLIT_SEEDS[8], SPLIT_SEEDS[1]
 
 
-@pytest.mark.parametrize("seed", [ORDINARY, WITH_DELETIONS])
+@pytest.mark.parametrize("seed", [WITH_DELETIONS, *long_only(ORDINARY)])
 def test_every_invariant_holds_in_a_split_cluster(seed: int) -> None:
     outcome = run(draw_plan(seed))
 

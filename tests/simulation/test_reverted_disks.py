@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import pytest
+from long_runs import long_only
 from planted.catalogue import PLANTS
 from planted.hunt import hunt
 from simulator.clients.workload import Workload
@@ -69,10 +70,11 @@ def test_damage_that_nobody_reads_on_any_replica_is_repaired_before_the_logs_are
 @pytest.mark.parametrize(
     ("name", "finding"),
     [
-        ("discarded without a majority", DISCARDED_TOO_SOON),
         ("diverged log repaired", LAST_COPY_LOST),
         ("lost events not reported", FALSELY_WELL),
-        ("corrupt replica serves no repair", NO_SERVICE),
+        *long_only(
+            ("discarded without a majority", DISCARDED_TOO_SOON), ("corrupt replica serves no repair", NO_SERVICE)
+        ),
     ],
 )
 def test_a_planted_bug_is_found(name, finding):

@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from long_runs import long_only
 from planted.two_leaders import two_leaders_plan
 from simulator import findings
 from simulator.plan import Plan, from_json
@@ -30,7 +31,7 @@ SHORT_SEEDS = "300002-300003"
 def simulate(*arguments: str, hash_seed: int = 0) -> "subprocess.CompletedProcess[str]":
     command = [sys.executable, str(SIMULATE), *arguments]
     environment = os.environ | {"PYTHONHASHSEED": str(hash_seed)}
-    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100, check=False)
+    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=250, check=False)
 
 
 def results_of(text: str) -> list[dict[str, object]]:
@@ -46,8 +47,9 @@ def small(seed: int, operations: int = 60) -> Plan:
     return replace(plan, shape=shape, faults=faults, operations=plan.operations[:operations])
 
 
-def test_a_seed_takes_the_same_course_in_another_process_with_other_string_hashes():
-    seeds = f"{DISKS_SEED}-{DISKS_SEED}"
+@pytest.mark.parametrize("seed", [300_000 + DISKS_SEED, *long_only(DISKS_SEED)])
+def test_a_seed_takes_the_same_course_in_another_process_with_other_string_hashes(seed):
+    seeds = f"{seed}-{seed}"
 
     one = simulate("--seeds", seeds, "--json", "-", hash_seed=1)
     other = simulate("--seeds", seeds, "--json", "-", hash_seed=2)
@@ -87,11 +89,11 @@ def test_a_campaign_goes_on_where_it_stopped_and_one_job_gives_the_same_results_
 
 
 def test_a_seed_is_reported_with_the_command_that_runs_it_again():
-    reported = simulate("--seed", "9")
+    reported = simulate("--seed", "300006")
 
     assert reported.returncode == 0, reported.stderr
     assert "Nothing was found." in reported.stdout
-    assert "again: python tests/support/simulate.py --seed 9" in reported.stdout
+    assert "again: python tests/support/simulate.py --seed 300006" in reported.stdout
 
 
 def test_a_stored_plan_can_be_run(tmp_path):

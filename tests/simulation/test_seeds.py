@@ -3,6 +3,7 @@
 from collections import Counter
 
 import pytest
+from long_runs import long_only
 from simulator import short_runs
 from simulator.campaign import run_seed
 from simulator.faults.outages import OUTAGES
@@ -12,9 +13,9 @@ from simulator.run import run
 from rewind_cluster import feature_levels
 from rewind_node.core.steady import SteadyReplicas
 
-# The first seeds have every profile, and the single ones add the rarer faults. `tox -e sim-long` runs thousands.
-SEEDS = (*range(1, 13), 28, 30, 31, 59)
-SHORT_SEEDS = tuple(short_runs.FIRST_SEED + number for number in (*range(24), 42, 62))
+# These are chosen for their profiles and their kinds of faults and operations. `tox -e sim-long` runs thousands.
+SEEDS = (1, 2, 3, 6, 9, 12, 28, 30, 31, 59, *long_only(4, 5, 7, 8, 10, 11))
+SHORT_SEEDS = tuple(short_runs.FIRST_SEED + number for number in (0, 3, 7, 8, 9, 10, 12, 14, 16, 42, 62))
 
 
 @pytest.mark.parametrize("seed", [*SEEDS, *SHORT_SEEDS])
@@ -59,7 +60,7 @@ def steady_counts(seeds, monkeypatch):
 
 
 def test_at_least_half_of_the_events_are_logged_in_the_steady_state_and_replicas_leave_it_within_turns(monkeypatch):
-    counts = steady_counts(range(1, 4), monkeypatch)
+    counts = steady_counts([2, *long_only(1, 3)], monkeypatch)
 
     assert 2 * counts["steady"] >= counts["events"] > 0
     assert counts["left"]

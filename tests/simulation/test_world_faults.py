@@ -4,6 +4,7 @@ import random
 from typing import Any
 
 import pytest
+from long_runs import long_only
 from simulator.faults.kinds import FAULT_KINDS, apply, draw_faults, heal_all
 from simulator.faults.tolerance import is_lost, is_missing, may_lose, may_miss
 from simulator.plan import Fault
@@ -48,7 +49,7 @@ def caught_up(world: Any) -> bool:
 
 @pytest.mark.parametrize("kind", FAULT_KINDS)
 def test_a_cluster_serves_again_after_any_fault_has_ended(make_world: Any, kind: str) -> None:
-    for choice in (1, 2, 3):
+    for choice in (1, *long_only(2, 3)):
         world = make_world(choice, memberships=True, keep_trace=False).bootstrap()
         for number in range(10):
             world.begin(str(number))

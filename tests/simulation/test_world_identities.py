@@ -3,13 +3,14 @@
 from typing import Any
 
 import pytest
+from long_runs import scaled
 from simulator.campaign import run_seed
 from simulator.faults.identities import FIRST_SEED, IDENTITY_KINDS
 from simulator.faults.kinds import apply, heal_all
 from simulator.plan import Fault
 from simulator.profiles import draw_plan
 
-SEEDS = range(FIRST_SEED, FIRST_SEED + 12, 3)  # `tox -e sim-long` runs thousands
+SEEDS = range(FIRST_SEED, FIRST_SEED + 3 * scaled(1), 3)  # `tox -e sim-long` runs thousands
 
 
 def strike(world: Any, kind: str, *nodes: int, for_us: int = 500_000, choice: int = 1) -> None:

@@ -5,6 +5,7 @@ import logging
 from contextlib import AsyncExitStack
 
 import pytest
+from long_runs import IS_LONG
 from real_nodes.cluster import WAIT_MAX_S
 from real_nodes.keyed_cluster import KeyedCluster
 
@@ -13,7 +14,7 @@ from rewind_cluster.util.open_files import raise_open_files_limit
 
 pytestmark = pytest.mark.processes
 
-CLIENTS = 200
+CLIENTS = 200 if IS_LONG else 80
 DESCRIPTORS = 40 * CLIENTS
 
 
@@ -43,7 +44,7 @@ async def storm(cluster, credentials):
     return [task.result() for task in tasks]
 
 
-def test_200_clients_go_on_after_a_restart_of_all_nodes_and_none_doubts_its_key(tmp_path, caplog):
+def test_many_clients_go_on_after_a_restart_of_all_nodes_and_none_doubts_its_key(tmp_path, caplog):
     raise_open_files_limit(DESCRIPTORS)
     caplog.set_level(logging.INFO, "rewind")
     with KeyedCluster(tmp_path) as cluster:

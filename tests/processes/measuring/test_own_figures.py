@@ -66,9 +66,11 @@ def test_more_than_the_disk_has_room_for_is_refused_before_anything_is_started(m
 
 
 def test_growth_is_measured_at_two_sizes(tmp_path: Path) -> None:
-    result = run("growth.py", "--axes", "commands", "--scale", "0.001", "--output", str(tmp_path / "RESULTS.md"))
+    program = [sys.executable, "-c", "import growth; growth.SAMPLES = 20; growth.main()"]
+    options = ["--axes", "commands", "--scale", "0.001", "--output", str(tmp_path / "RESULTS.md")]
 
-    assert result.returncode == 0, result.stderr
+    subprocess.run([*program, *options], cwd=FOLDER, timeout=WAIT_MAX_S, check=True)
+
     (sizes,) = json.loads((tmp_path / "RESULTS.json").read_text())["growth"].values()
     assert [each["a command, client's CPU ms"] > 0 for each in sizes] == [True, True]
     assert "| 100 command IDs in a stream |" in (tmp_path / "RESULTS.md").read_text()

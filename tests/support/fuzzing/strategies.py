@@ -47,9 +47,9 @@ TEXTS = st.one_of(st.text(max_size=12), st.sampled_from(["", "\0", "a" * 255, "a
 
 
 def search(examples: int) -> settings:
-    """Return the settings of a fuzz test that tries `examples` examples, or more in a long run."""
+    """Return the settings of a fuzz test. A long run tries a multiple of `examples`, and an ordinary one half."""
     return settings(
-        max_examples=scaled(examples),
+        max_examples=scaled(examples) if IS_LONG else (examples + 1) // 2,
         derandomize=not IS_LONG,
         deadline=None,
         print_blob=True,

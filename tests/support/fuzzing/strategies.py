@@ -16,6 +16,7 @@ import msgpack
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from long_runs import IS_LONG, scaled
+from msgspec.inspect import type_info
 from msgspec.structs import astuple, fields
 
 from rewind_cluster.clock import COUNTER_BITS
@@ -227,7 +228,15 @@ def messages(kind: type[Any], **given: st.SearchStrategy[Any]) -> st.SearchStrat
 @cache
 def _fitting(kind: type[Any]) -> dict[str, st.SearchStrategy[Any]]:
     hints = get_type_hints(kind)
-    return {field.name: _values_of(hints[field.name]) for field in fields(kind)}
+    return {field.name: _within_bounds(_values_of(hints[field.name]), field.type) for field in fields(kind)}
+
+
+def _within_bounds(values: st.SearchStrategy[Any], hint: Any) -> st.SearchStrategy[Any]:
+    """Clamp the values of an integer field to the bounds that it declares."""
+    if values is not NUMBERS:
+        return values
+    bounds = type_info(hint)
+    return values.map(lambda number: min(max(number, bounds.ge or 0), bounds.le or UINT_MAX))
 
 
 def _values_of(hint: Any) -> st.SearchStrategy[Any]:

@@ -1,8 +1,10 @@
 """`rewind append`, `read`, `tail`, `streams`, `marks` and `context`: the commands for events and contexts."""
 
+import signal
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from threading import current_thread, main_thread
 from typing import IO, Any
 from uuid import UUID
 
@@ -28,7 +30,7 @@ from rewind_cluster.settings import UNITS_US
 from rewind_cluster.wire import UINT_MAX
 
 LAST_DEFAULT = 10
-POLL_S = 0.5  # short, because on Windows Ctrl-C does not interrupt a wait for a lock
+POLL_S = 0.2  # Ctrl-C ends an idle `tail` within this time.
 
 
 class ExpectedType(click.ParamType):  # type: ignore[type-arg] # not generic in older releases of click
@@ -302,9 +304,28 @@ def tail(
             start = reader.checkpoint
         if follow:
             with store.subscribe(after=start, ordered=ordered, **wanted) as live, _hint_at_resuming(live):
-                while True:
-                    for event in live.poll(max_events=1, timeout=POLL_S):  # each line has its own checkpoint
-                        _print_live(options, event, live)
+                _follow(options, live)
+
+
+def _follow(options: Options, live: Subscription) -> None:
+    """Print events until Ctrl-C, which takes effect between lines, where the checkpoint matches the output.
+
+    A second Ctrl-C takes effect at once, because the output may be blocked.
+    """
+    is_interrupted = False
+
+    def defer(*_: object) -> None:
+        nonlocal is_interrupted
+        is_interrupted = True
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+
+    with ExitStack() as stack:
+        if current_thread() is main_thread() and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, defer))
+        while not is_interrupted:
+            for event in live.poll(max_events=1, timeout=POLL_S):  # each line has its own checkpoint
+                _print_live(options, event, live)
+    raise KeyboardInterrupt
 
 
 def _checkpoint_before_last(store: Store, count: int, wanted: dict[str, Any]) -> str:

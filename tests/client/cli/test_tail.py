@@ -13,6 +13,7 @@ import pytest
 
 import rewind
 from rewind import NewEvent
+from rewind.cli import program
 
 
 @pytest.fixture
@@ -35,7 +36,7 @@ def lines(process: "subprocess.Popen[str]", count: int) -> list[str]:
 def interrupt(process: "subprocess.Popen[str]") -> str:
     process.send_signal(signal.SIGINT)
     _, errors = process.communicate(timeout=20)
-    assert process.returncode == 130
+    assert process.returncode == 130, errors
     assert "Traceback" not in errors
     return errors
 
@@ -97,3 +98,19 @@ def test_a_wrong_checkpoint_is_one_line(server: Any) -> None:
     assert out == ""
     assert len(errors.splitlines()) == 1
     assert "yesterday" in errors
+
+
+def test_ctrl_c_before_a_line_is_printed_does_not_skip_its_event(server, store, monkeypatch, capsys):
+    store.append("a", [NewEvent("T", b"1"), NewEvent("T", b"2")])
+
+    def interrupted(data):
+        signal.raise_signal(signal.SIGINT)
+        return data.decode()
+
+    monkeypatch.setattr("rewind.cli.events.format_data", interrupted)
+
+    code = program.run(["--servers", ",".join(server.addresses), "tail", "--after", "start"])
+
+    output, errors = capsys.readouterr()
+    assert (code, output.count("\n")) == (130, 1)
+    assert [event.version for event in store.read_all(after=errors.split("--after ")[1].split()[0])] == [2]

@@ -27,7 +27,6 @@ SIOCSIFFLAGS, IFF_UP = 0x8914, 0x1  # of <linux/sockios.h> and <net/if.h>: the q
 GC_ALLOCATIONS = 10_000  # between two collections; at the usual 700 they take 4 % of a simulation
 GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples, modulo one, spread neighbouring tests evenly
 LONG_FOLDERS = {"deploy", "fuzz", "simulation"}
-SIMULATED_NICENESS = 4
 LONG_SHARE = 0.7  # long tests start within this fraction of the run, so that no core idles at the end
 
 pytest.register_assert_rewrite("client_lab", "consensus", "node_cores", "node_storage")  # their asserts show values
@@ -71,28 +70,6 @@ def _quick_nodes(pytestconfig: pytest.Config) -> Iterator[None]:
     """In parallel runs, which are limited by CPU, fork nodes from a preloaded process."""
     with forked_nodes() if hasattr(pytestconfig, "workerinput") else nullcontext():
         yield
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
-    """Run simulations at a lower priority, because real nodes use CPU time for as long as their tests take."""
-    if not item.nodeid.startswith("tests/simulation/") or not _may_raise_priority():
-        return (yield)
-    before = os.getpriority(os.PRIO_PROCESS, 0)
-    os.nice(SIMULATED_NICENESS)
-    try:
-        return (yield)
-    finally:
-        os.setpriority(os.PRIO_PROCESS, 0, before)
-
-
-def _may_raise_priority() -> bool:
-    try:
-        os.nice(-1)
-    except PermissionError:
-        return False
-    os.nice(1)
-    return True
 
 
 @pytest.fixture

@@ -38,13 +38,19 @@ def authorities_file(configured: str | None, warn: Callable[[str], None]) -> str
 
 def _certificates_in(directories: str) -> Iterator[str]:
     """Yield the certificates in a list of directories, but not an invalid one, which would spoil a whole bundle."""
-    checker = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     for directory in filter(None, directories.split(os.pathsep)):
         for path in Path(directory).glob("*"):
             with suppress(OSError):
-                for certificate in _CERTIFICATE.findall(path.read_text("latin-1") if path.is_file() else ""):
-                    checker.load_verify_locations(cadata=certificate)
-                    yield certificate
+                yield from filter(_is_valid, _CERTIFICATE.findall(path.read_text("latin-1") if path.is_file() else ""))
+
+
+@cache  # Parsing is slow, and a system's directory has each certificate three times.
+def _is_valid(certificate: str) -> bool:
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=certificate)
+    except OSError:
+        return False
+    return True
 
 
 @cache

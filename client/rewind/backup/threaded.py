@@ -3,7 +3,6 @@
 import os  # noqa: TID251 - this module is the real runtime
 import time  # noqa: TID251 - likewise
 from collections.abc import Callable
-from concurrent import futures
 from concurrent.futures import Future
 from threading import Thread
 from typing import Any, TypeVar
@@ -11,6 +10,7 @@ from typing import Any, TypeVar
 from rewind.core.base.requests import Request
 from rewind.engine.clock import now_us
 from rewind.engine.thread import Engine
+from rewind_cluster.util.interruptible import InterruptibleFuture, wait_for_all
 
 CLOSE_TIMEOUT_S = 5.0  # A write that takes longer is abandoned, which is safe because files are written atomically.
 
@@ -22,7 +22,7 @@ class ThreadedRuntime:
 
     def __init__(self, engine: Engine | None = None) -> None:
         self._engine = engine
-        self._calls: list[Future[Any]] = []
+        self._calls: list[InterruptibleFuture[Any]] = []
 
     def send(self, request: Request) -> Future[Any]:
         """Start a request to the cluster."""
@@ -32,7 +32,7 @@ class ThreadedRuntime:
 
     def call(self, function: Callable[[], T]) -> Future[T]:
         """Start a function on a daemon thread, so that a repository that hangs cannot keep the program from exiting."""
-        future: Future[T] = Future()
+        future: InterruptibleFuture[T] = InterruptibleFuture()
 
         def run() -> None:
             try:
@@ -58,4 +58,4 @@ class ThreadedRuntime:
 
     def close(self) -> None:
         """Wait briefly for the repository calls in progress."""
-        futures.wait(self._calls, CLOSE_TIMEOUT_S)
+        wait_for_all(self._calls, CLOSE_TIMEOUT_S)

@@ -9,7 +9,7 @@ recovery of the cluster, which must be verified before the read begins.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from dataclasses import replace
 from datetime import datetime, timedelta
 from os import PathLike
@@ -41,6 +41,7 @@ from rewind.queries import Condition, Query
 from rewind.tracing import Tracing
 from rewind.urls import Target, parse_target
 from rewind_cluster.status import Status
+from rewind_cluster.util.interruptible import wait_for_all
 
 INTERRUPT_PATIENCE_S = 1.0  # the wait for writes in flight after Ctrl-C
 
@@ -155,7 +156,7 @@ class Store:
         deadline_us = now_us() + timeout_us
         # Neither a forked child nor a callback on the I/O thread may wait, because the appends would never complete.
         if self._engine.is_ours and not self._engine.is_current:
-            wait(self._ownership.submitted.copy(), timeout_us / 1e6)
+            wait_for_all(self._ownership.submitted.copy(), timeout_us / 1e6)
         for consumer in list(self._ownership.consumers):
             if isinstance(consumer, Group):
                 consumer.close(max(1, deadline_us - now_us()) / 1e6)

@@ -1,6 +1,5 @@
 """The blocking subscription: an iterator over a buffer of events, which the store's I/O thread fills."""
 
-import threading
 import weakref
 from collections.abc import Iterator
 from functools import partial
@@ -14,6 +13,7 @@ from rewind.engine.interrupts import subscription_error
 from rewind.engine.thread import Engine, now_us
 from rewind.errors import RewindError
 from rewind.events import Event
+from rewind_cluster.util.interruptible import InterruptibleCondition
 
 
 class Subscription(Iterator[Event]):
@@ -109,7 +109,7 @@ class _BlockingBuffer:
     def __init__(self, inner: LeasedBuffer) -> None:
         self._inner = inner
         self._interruption: RewindError | None = None  # After one, the checkpoint may be past undelivered events.
-        self._changed = threading.Condition()
+        self._changed = InterruptibleCondition()
 
     @property
     def checkpoint(self) -> str:

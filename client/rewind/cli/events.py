@@ -2,8 +2,8 @@
 
 import signal
 import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, suppress
 from threading import current_thread, main_thread
 from typing import IO, Any
 from uuid import UUID
@@ -20,7 +20,7 @@ from rewind.cli.output import event_fields, format_data, format_metadata, format
 from rewind.cli.terminal import print_name
 from rewind.cli.transfer.surviving_replicas import surviving_replicas
 from rewind.core.feed import Now
-from rewind.errors import EventsDeleted, InvalidArgument, RewindError
+from rewind.errors import EventsDeleted, InvalidArgument
 from rewind.events import ANY, NO_STREAM, Context, Event, NewEvent
 from rewind.formats.json_values import load
 from rewind.formats.start_positions import AFTER_FORMS, parse_after
@@ -30,7 +30,7 @@ from rewind_cluster.settings import UNITS_US
 from rewind_cluster.wire import UINT_MAX
 
 LAST_DEFAULT = 10
-POLL_S = 0.2  # Ctrl-C ends an idle `tail` within this time.
+POLL_S = 0.2  # On Windows, Ctrl-C does not end a wait.
 
 
 class ExpectedType(click.ParamType):  # type: ignore[type-arg] # not generic in older releases of click
@@ -298,34 +298,18 @@ def tail(
             start = _checkpoint_before_last(store, last, wanted)
         if (last or not follow) and not isinstance(start, Now):
             reader = store.read_all(after=start, limit=last, ordered=ordered or bool(last), **wanted)
-            with _hint_at_resuming(reader):
-                for event in reader:
-                    _print_live(options, event, reader)
+            _print_resumably(options, reader, reader)
             start = reader.checkpoint
         if follow:
-            with store.subscribe(after=start, ordered=ordered, **wanted) as live, _hint_at_resuming(live):
-                _follow(options, live)
+            with store.subscribe(after=start, ordered=ordered, **wanted) as live:
+                _print_resumably(options, _polled(live), live)
 
 
-def _follow(options: Options, live: Subscription) -> None:
-    """Print events until Ctrl-C, which takes effect between lines, where the checkpoint matches the output.
-
-    A second Ctrl-C takes effect at once, because the output may be blocked.
-    """
-    is_interrupted = False
-
-    def defer(*_: object) -> None:
-        nonlocal is_interrupted
-        is_interrupted = True
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-
-    with ExitStack() as stack:
-        if current_thread() is main_thread() and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-            stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, defer))
-        while not is_interrupted:
-            for event in live.poll(max_events=1, timeout=POLL_S):  # each line has its own checkpoint
-                _print_live(options, event, live)
-    raise KeyboardInterrupt
+def _polled(live: Subscription) -> Iterator[Event | None]:
+    """Yield each event, and None while there is none, because the checkpoint also passes what a filter skips."""
+    while True:
+        events = live.poll(max_events=1, timeout=POLL_S)
+        yield events[0] if events else None
 
 
 def _checkpoint_before_last(store: Store, count: int, wanted: dict[str, Any]) -> str:
@@ -336,22 +320,45 @@ def _checkpoint_before_last(store: Store, count: int, wanted: dict[str, Any]) ->
     return make_token(origin, ends | starts)
 
 
-@contextmanager
-def _hint_at_resuming(source: Subscription | ContextReader) -> Iterator[None]:
+def _print_resumably(options: Options, events: Iterable[Event | None], source: Subscription | ContextReader) -> None:
+    """Print a source's events, and after Ctrl-C the checkpoint of the last whole line.
+
+    Ctrl-C lets a line finish. A second one does not, because the output may be blocked.
+    """
+    printed_until = None
+    is_printing = is_interrupted = False
+
+    def interrupt(*_: object) -> None:
+        nonlocal is_interrupted
+        if is_interrupted or not is_printing:
+            raise KeyboardInterrupt
+        is_interrupted = True
+
+    with suppress(InvalidArgument):  # Some reads learn only from their first answer where they start.
+        printed_until = source.checkpoint
     try:
-        yield
+        with ExitStack() as stack:
+            if current_thread() is main_thread() and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+                stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, interrupt))
+            for event in events:
+                is_printing, checkpoint = True, source.checkpoint
+                if event is not None:
+                    _print_live(options, event, checkpoint)
+                printed_until, is_printing = checkpoint, False
+                if is_interrupted:
+                    raise KeyboardInterrupt
     except EventsDeleted as error:
         click.echo(f"rewind: to resume from here: --after {error.checkpoint}, or --skip-expired", err=True)
         raise advised(error, Advice("continue after that checkpoint, or give --skip-expired")) from None
     except KeyboardInterrupt:
-        with suppress(RewindError):  # A read that was interrupted amid its work has no checkpoint.
-            click.echo(f"rewind: to resume from here: --after {source.checkpoint}", err=True)
+        if printed_until is not None:
+            click.echo(f"rewind: to resume from here: --after {printed_until}", err=True)
         raise
 
 
-def _print_live(options: Options, event: Event, source: Subscription | ContextReader) -> None:
+def _print_live(options: Options, event: Event, checkpoint: str) -> None:
     if options.as_json:
-        print_json({**event_fields(event), "checkpoint": source.checkpoint})
+        print_json({**event_fields(event), "checkpoint": checkpoint})
     else:
         text = f"{event.stream} {event.version}  {event.type}  {format_data(event.data)}{format_metadata(event)}"
         click.echo(f"{format_time(event.time)}  {text}")

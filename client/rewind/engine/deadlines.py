@@ -17,6 +17,7 @@ from rewind.core.base.requests import Call, Request, RequestKind, Result
 from rewind.engine.clock import now_us
 from rewind.engine.ownership import fork_error
 from rewind.errors import DeadlineExceeded, OutcomeUnknown, RewindError, Unavailable
+from rewind_cluster.util.interruptible import InterruptibleFuture
 
 # Callers wait this long past a deadline, because on a busy machine the I/O thread can be tenths of a second late.
 GRACE_US = 750_000
@@ -63,7 +64,7 @@ def _timeout_error(call: Call) -> RewindError:
     return DeadlineExceeded(text) if call.kind is RequestKind.READ else Unavailable(text)
 
 
-class CallFuture(Future[Any]):
+class CallFuture(InterruptibleFuture[Any]):
     """The future of a call. It cannot be cancelled, because the request may already have been sent.
 
     `result` and `exception` return by the call's deadline, whatever the I/O thread does.
@@ -117,21 +118,14 @@ class CallFuture(Future[Any]):
         left_s = max(0, self.deadline_us - now_us()) / 1e6
         if timeout_s is not None and timeout_s <= left_s:
             return timeout_s
-        if self._completes_within(left_s):
+        if self.completes_within(left_s):
             return 0
         grace_s = self.watchdog.grace_s()
         if timeout_s is not None and timeout_s - left_s < grace_s:
             return timeout_s - left_s
-        if not self._completes_within(grace_s) and (call := self.call) is not None:
+        if not self.completes_within(grace_s) and (call := self.call) is not None:
             self._give_up(call)
         return None
-
-    def _completes_within(self, timeout_s: float) -> bool:
-        try:
-            Future.exception(self, timeout_s)
-        except TimeoutError:
-            return False
-        return True
 
     def _give_up(self, call: Call) -> None:
         submitter = None

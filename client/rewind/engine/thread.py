@@ -44,6 +44,7 @@ from rewind.engine.replies import Reply
 from rewind.engine.sockets import Link, Sockets
 from rewind.engine.thread_cleanup import close_thread_connections
 from rewind.errors import Closed, InvalidArgument
+from rewind_cluster.util.interruptible import InterruptibleCondition, InterruptibleFuture
 
 __all__ = ["PROGRAM", "Engine", "deliver_to_consumers", "now_us"]
 
@@ -89,7 +90,7 @@ class Engine(OwnedEngine):
         self._relay = self._pending.relay
         self._watchdog = Watchdog(lambda call: self.run_in_core(partial(self.core.withdraw, call)))
         self._lock = threading.RLock()  # reentrant, because a signal handler may call the store
-        self._capacity_changed = threading.Condition(self._lock)  # backpressure has eased, or the store has closed
+        self._capacity_changed = InterruptibleCondition(self._lock)  # backpressure has eased, or the store has closed
         self._blocked_count = 0  # threads blocked by backpressure
         self._has_released = False  # an append has completed, and the blocked threads have not been woken
         super().__init__()
@@ -193,9 +194,9 @@ class Engine(OwnedEngine):
     def check_admitted(self, subscription: SubscriptionState, timeout_us: int) -> None:
         """Raise `Overloaded` if the core refuses a new subscription. Waits for the thread only near the limit."""
         if self.core.subscriptions.may_exceed_limit(self._pending.consumer_count) and not self.is_current:
-            handled = threading.Event()
-            self.run_in_core(lambda _: handled.set())
-            handled.wait(timeout_us / 1e6)
+            handled: InterruptibleFuture[int] = InterruptibleFuture()
+            self.run_in_core(handled.set_result)
+            handled.completes_within(timeout_us / 1e6)
             if subscription.error is not None:
                 raise subscription.error
 

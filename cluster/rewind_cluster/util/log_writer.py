@@ -17,6 +17,8 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any, TextIO, cast
 
+from rewind_cluster.util.interruptible import InterruptibleCondition
+
 WAITING_BYTES_MAX = 1024 * 1024  # several lines for each of 1,024 partitions, whose leaders all change at once
 FLUSH_TIMEOUT_S = 1.0  # enough for an active reader to get the last lines; a stalled one must not delay the exit
 
@@ -34,7 +36,7 @@ class LogWriter(io.RawIOBase):
         self.json_fields: dict[str, Any] | None = None  # if set, plain lines become JSON objects with these fields
         self.lost = 0  # the lines dropped since the start
         self._descriptor = descriptor
-        self._changed = threading.Condition()  # its lock is reentrant, because a finalizer can write too
+        self._changed = InterruptibleCondition()  # its lock is reentrant, because a finalizer can write too
         self._waiting: deque[tuple[int, bytes]] = deque()  # how many lines were lost before each text, and the text
         self._waiting_bytes = 0
         self._just_lost = 0  # the lines dropped since the last text was queued

@@ -1,6 +1,7 @@
 """Looking into a cluster from the command line: the last events, a stuck group, and the help."""
 
 import json
+import signal
 from uuid import uuid4
 
 import click
@@ -68,6 +69,24 @@ def test_a_tail_misses_nothing_between_the_last_events_and_the_new_ones(run, sto
     monkeypatch.setattr("rewind.cli.events.print_json", print_and_append)
 
     assert (run("tail --json --last 2")[0], printed) == (130, ["B", "C", "BB", "CC"])
+
+
+@pytest.mark.parametrize(("presses", "printed"), [(1, 2), (2, 1)])
+@pytest.mark.parametrize("words", ["--after start", "--after start --no-follow", "--last 3"])
+def test_ctrl_c_before_a_line_is_printed_does_not_skip_its_event(run, store, monkeypatch, words, presses, printed):
+    def interrupted(data):
+        for _ in range(presses if data == b"1" else 0):
+            signal.raise_signal(signal.SIGINT)
+        return data.decode()
+
+    store.append("a", [NewEvent("T", b"%d" % number) for number in range(3)])
+    monkeypatch.setattr("rewind.cli.events.format_data", interrupted)
+
+    code, output, errors = run(f"tail {words}")
+
+    rest = store.read_all(after=errors.split("--after ")[1].split()[0])
+    assert (code, output.count("\n")) == (130, printed)
+    assert [event.version for event in rest] == [1, 2, 3][printed:]
 
 
 @pytest.mark.parametrize(

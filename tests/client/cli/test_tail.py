@@ -13,7 +13,6 @@ import pytest
 
 import rewind
 from rewind import NewEvent
-from rewind.cli import program
 
 
 @pytest.fixture
@@ -98,19 +97,3 @@ def test_a_wrong_checkpoint_is_one_line(server: Any) -> None:
     assert out == ""
     assert len(errors.splitlines()) == 1
     assert "yesterday" in errors
-
-
-def test_ctrl_c_before_a_line_is_printed_does_not_skip_its_event(server, store, monkeypatch, capsys):
-    store.append("a", [NewEvent("T", b"1"), NewEvent("T", b"2")])
-
-    def interrupted(data):
-        signal.raise_signal(signal.SIGINT)
-        return data.decode()
-
-    monkeypatch.setattr("rewind.cli.events.format_data", interrupted)
-
-    code = program.run(["--servers", ",".join(server.addresses), "tail", "--after", "start"])
-
-    output, errors = capsys.readouterr()
-    assert (code, output.count("\n")) == (130, 1)
-    assert [event.version for event in store.read_all(after=errors.split("--after ")[1].split()[0])] == [2]

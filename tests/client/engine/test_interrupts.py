@@ -172,3 +172,50 @@ async def test_an_interrupted_reader_continues_without_a_gap_or_refuses(url, is_
                 if interrupt.left:
                     break
     assert point > 3
+
+
+def subscription_wait(store):
+    subscription = store.subscribe(after=rewind.NOW)
+    return partial(subscription.poll, timeout=0.001), subscription.close
+
+
+def group_wait(store):
+    group = store.group("idle", types=["None"])
+    return partial(group.poll, timeout=0.001), group.close
+
+
+def future_wait(store):
+    may_go_on = threading.Event()
+    store._engine.run_in_core(lambda _: may_go_on.wait(WAIT_S))
+    future = store.submit("s", EVENT)
+    return partial(future.result, 0.001), lambda: (may_go_on.set(), future.result())
+
+
+@pytest.mark.parametrize("prepare", [subscription_wait, group_wait, future_wait])
+def test_an_interrupt_within_a_condition_variable_is_raised_as_it_is_and_leaves_the_lock_free(url, prepare):
+    def interrupt(frame, event, _):
+        nonlocal left
+        if event in ("call", "c_return") and frame.f_code.co_filename == threading.__file__:
+            left -= 1
+            if not left:
+                raise KeyboardInterrupt
+
+    with rewind.connect(url) as store:
+        wait, finish = prepare(store)
+        interrupts = 0
+        for point in range(1, 30):
+            left = point
+            sys.setprofile(interrupt)
+            try:
+                with suppress(TimeoutError):
+                    wait()
+            except KeyboardInterrupt:
+                interrupts += 1
+            finally:
+                sys.setprofile(None)
+        other = threading.Thread(target=finish, daemon=True)
+        other.start()
+        other.join(WAIT_S)
+
+        assert interrupts > 5
+        assert not other.is_alive()

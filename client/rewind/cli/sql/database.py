@@ -9,7 +9,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Collection, Iterator
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -23,6 +23,7 @@ from rewind.arrow import SCHEMA, EventTable, null_values_warning
 from rewind.blocking.store import Store
 from rewind.cli.terminal import EscapingConsole
 from rewind.errors import RewindError
+from rewind_cluster.util.interruptible import InterruptibleFuture
 
 MEMORY_LIMIT = "1GiB"  # DuckDB's default is most of the machine's memory, and a node may run beside it.
 PROGRESS_INTERVAL_S = 1.0
@@ -116,11 +117,11 @@ class Database:
 
     def run(self, work: Callable[[], None]) -> None:
         """Call `work` in another thread and wait for it. DuckDB's errors are raised as `RewindError`."""
-        outcome: Future[None] = Future()
+        outcome: InterruptibleFuture[None] = InterruptibleFuture()
         with _termination_as_interrupt():
             try:
                 threading.Thread(target=self._work, args=(work, outcome), name="rewind-sql", daemon=True).start()
-                while not wait([outcome], PROGRESS_INTERVAL_S).done:
+                while not outcome.completes_within(PROGRESS_INTERVAL_S):
                     self._show_progress()
             except KeyboardInterrupt:
                 self._interrupt(outcome)
@@ -161,11 +162,11 @@ class Database:
         else:
             outcome.set_result(None)
 
-    def _interrupt(self, outcome: Future[None]) -> None:
+    def _interrupt(self, outcome: InterruptibleFuture[None]) -> None:
         self._store.close(INTERRUPT_INTERVAL_S)  # This ends a scan that waits for a node.
         for _ in range(INTERRUPTS_MAX):
             self.connection.interrupt()
-            if wait([outcome], INTERRUPT_INTERVAL_S).done:
+            if outcome.completes_within(INTERRUPT_INTERVAL_S):
                 return
 
     def _close(self, *, is_stuck: bool) -> None:

@@ -4,13 +4,14 @@ import asyncio
 import contextvars
 import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, TypeVar
 
 from rewind.app.base.runtimes import Asyncio, Runtime, run_in_own_thread
 from rewind.engine.clock import time_limit_s
 from rewind.errors import DeadlineExceeded
+from rewind_cluster.util.interruptible import InterruptibleFuture
 
 T = TypeVar("T")
 
@@ -37,7 +38,7 @@ class TimeLimits:
 
 
 def _in_thread(work: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> Future[T]:
-    result: Future[T] = Future()
+    result: InterruptibleFuture[T] = InterruptibleFuture()
 
     def run() -> None:
         try:
@@ -47,7 +48,7 @@ def _in_thread(work: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> 
 
     # An executor's threads would keep the process from exiting.
     threading.Thread(target=contextvars.copy_context().run, args=[run], name="rewind-app", daemon=True).start()
-    wait([result], timeout_s)
+    result.completes_within(timeout_s)
     return result
 
 

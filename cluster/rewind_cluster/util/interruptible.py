@@ -1,0 +1,58 @@
+"""A condition variable and a future for the main thread, where Ctrl-C raises an exception between any two calls.
+
+`threading.Condition` takes and releases its lock in Python code. An exception there leaves the lock held, which blocks
+the other threads for ever, or not held, so that the end of the `with` block raises `RuntimeError` instead.
+"""
+
+import threading
+from collections.abc import Iterable
+from concurrent.futures import Future
+from operator import attrgetter
+from time import monotonic
+from typing import TYPE_CHECKING, Any, TypeVar
+
+T = TypeVar("T")
+
+
+class InterruptibleCondition(threading.Condition):
+    """A condition variable for a reentrant lock, which a thread holds only once when it waits.
+
+    Wake it with `notify_all`, because `notify` might pick a wait that was interrupted.
+    """
+
+    if not TYPE_CHECKING:  # `with` calls the lock's own methods, which no signal handler can cut in two.
+        __enter__ = property(attrgetter("_lock.__enter__"))
+        __exit__ = property(attrgetter("_lock.__exit__"))
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait for a notification, and hold the lock afterwards even if an exception is raised."""
+        try:
+            return super().wait(timeout)
+        except BaseException:
+            if not self._is_owned():  # type: ignore[attr-defined]
+                self.acquire()
+            raise
+
+
+class InterruptibleFuture(Future[T]):
+    """A future whose condition variable is an `InterruptibleCondition`."""
+
+    def __init__(self) -> None:
+        Future.__init__(self)
+        self._condition.__class__ = InterruptibleCondition  # Creating a second one would slow down every `submit`.
+
+    def completes_within(self, timeout_s: float) -> bool:
+        """Wait for the outcome, and return whether it has come. `concurrent.futures.wait` is not safe to interrupt."""
+        try:
+            Future.exception(self, timeout_s)
+        except TimeoutError:
+            return False
+        return True
+
+
+def wait_for_all(futures: Iterable[InterruptibleFuture[Any]], timeout_s: float) -> None:
+    """Wait until all futures are complete, but no longer than `timeout_s` in total."""
+    deadline_s = monotonic() + timeout_s
+    for future in futures:
+        if not future.completes_within(deadline_s - monotonic()):
+            return

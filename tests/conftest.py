@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 import structlog
-from fork_server import forked_nodes
+from fork_server import forked_programs
 from hypothesis import settings
 from tiers import QUICK_TIER, Share, share_of, tier_of
 
@@ -66,9 +66,9 @@ def _leave_the_shared_network() -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _quick_nodes(pytestconfig: pytest.Config) -> Iterator[None]:
-    """In parallel runs, which are limited by CPU, fork nodes from a preloaded process."""
-    with forked_nodes() if hasattr(pytestconfig, "workerinput") else nullcontext():
+def _quick_starts(pytestconfig: pytest.Config) -> Iterator[None]:
+    """In parallel runs, which are limited by CPU, fork nodes and commands from preloaded processes."""
+    with forked_programs() if hasattr(pytestconfig, "workerinput") else nullcontext():
         yield
 
 

@@ -1,8 +1,9 @@
-"""A fork server for nodes, because imports are most of the cost of a short-lived node.
+"""Fork servers for `rewind-node` and `rewind`, because imports are most of the cost of a short-lived process.
 
-Within `forked_nodes` a `Popen` of `python -P -m rewind_node` gets such a copy. It is the caller's own child, with the
-arguments, environment and streams that were asked for, and runs the shipped `__main__`. Any other command, and a node
-that needs another interpreter state than the server has, is started in the usual way.
+Within `forked_programs` a `Popen` of `python -m rewind_node` or `python -m rewind` gets a copy of that program's
+server. It is the caller's own child, with the arguments, environment and streams that were asked for, and runs the
+shipped `__main__`. Any other command, and one that needs another interpreter state than the server has, is started in
+the usual way.
 
 Copies share the server's string hashes, limits and umask, and all die with the test's process.
 
@@ -29,9 +30,9 @@ from threading import Lock
 from typing import Any, NamedTuple
 
 from rewind_node.admin.process import PROGRAM as ADMIN
-from rewind_node.tools.local.local_cluster import PROGRAM as NODE
 from rewind_node.tools.local.parent_death import PR_SET_PDEATHSIG, dying_with_this_process
 
+PRELOADED = {"rewind_node": ("rewind_node.cli", "rewind_node.server", ADMIN[-1]), "rewind": ("rewind.cli",)}
 PR_SET_CHILD_SUBREAPER = 36
 REQUEST_BYTES_MAX = 1 << 17
 DESCRIPTORS_MAX = 8
@@ -80,14 +81,22 @@ def _start_settings(environment: dict[str, str]) -> dict[str, str]:
 
 
 @contextmanager
-def forked_nodes() -> Iterator[None]:
-    """Have this process start its nodes from a server of its own."""
+def forked_programs() -> Iterator[None]:
+    """Have this process start both programs from servers of its own."""
+    with _forked("rewind_node"), _forked("rewind"):
+        yield
+
+
+@contextmanager
+def _forked(module: str) -> Iterator[None]:
     channel, far_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
     wrapper, settings, lock = dying_with_this_process([]), _start_settings(dict(os.environ)), Lock()
 
     def start(request: SpawnRequest, descriptors: list[int]) -> int | None:
         command = request.command[len(wrapper) :] if request.command[: len(wrapper)] == wrapper else request.command
-        if tuple(command[: len(NODE)]) != NODE or _start_settings(request.environment) != settings:
+        if [word for word in command if word != "-P"][:3] != [sys.executable, "-m", module]:
+            return None
+        if _start_settings(request.environment) != settings or any(map(os.isatty, descriptors)):
             return None
         answer, answering = socket.socketpair()  # one per request, so that it closes if the fork fails
         with lock, answer:
@@ -100,7 +109,7 @@ def forked_nodes() -> Iterator[None]:
                 prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
     with far_end:
-        command = dying_with_this_process([sys.executable, "-P", __file__, str(far_end.fileno())])
+        command = dying_with_this_process([sys.executable, "-P", __file__, str(far_end.fileno()), module])
         # Pipes, because Python checks only once whether its streams are seekable.
         server = subprocess.Popen(command, pass_fds=[far_end.fileno()], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     with server, channel:
@@ -130,11 +139,11 @@ def _configure_process(request: SpawnRequest, descriptors: list[int]) -> None:
     os.chdir(request.directory)
     os.environ.clear()
     os.environ.update(request.environment)
-    sys.argv[1:] = request.command[len(NODE) :]
+    sys.argv[1:] = request.command[request.command.index("-m") + 2 :]
 
 
 def _serve(channel: socket.socket) -> tuple[SpawnRequest, list[int]]:
-    """Fork for each request. Return only in the forked nodes, once the test has adopted them."""
+    """Fork for each request. Return only in the copies, once the test has adopted them."""
     test = os.getppid()
     while True:
         request, descriptors = _receive(channel)
@@ -181,10 +190,11 @@ def _keep_a_spare() -> None:
 
 
 if __name__ == "__main__":
-    for module in ("rewind_node.cli", "rewind_node.server", ADMIN[-1]):
-        import_module(module)
+    program = sys.argv[2]
+    for name in PRELOADED[program]:
+        import_module(name)
     gc.freeze()  # a collection would write to every page, which the copies share
     _configure_process(*_serve(socket.socket(fileno=int(sys.argv[1]))))
-    if sys.argv[1:2] == ["run"]:
+    if [program, *sys.argv[1:2]] == ["rewind_node", "run"]:
         _keep_a_spare()
-    runpy.run_module(NODE[-1], run_name="__main__")
+    runpy.run_module(program, run_name="__main__")

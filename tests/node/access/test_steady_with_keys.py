@@ -9,7 +9,7 @@ def test_a_users_appends_take_the_steady_state(three, named):
     cluster.until(lambda: "writer" in leader.state.map.access.users)
     writer.hello(leader)
     writer.session(1)
-    cluster.until(lambda: cluster.now_us % 200_000 == 10_000)  # No heartbeat is due for a while.
+    cluster.align(200_000, 10_000)  # No heartbeat is due for a while.
 
     codes = [writer.append("order-1", named("event"))[0] for _ in range(5)]
 

@@ -47,7 +47,7 @@ def start(make_cluster):
 def after_heartbeat(cluster):
     """Let time pass until just after a heartbeat, so that no timer is due for a while."""
     cluster.turns(1)
-    cluster.until(lambda: cluster.now_us % (2 * MAINTENANCE_INTERVAL_US) == 10_000)
+    cluster.align(2 * MAINTENANCE_INTERVAL_US, 10_000)
 
 
 def record_batches(cluster):
@@ -179,7 +179,7 @@ def test_a_nodes_partitions_share_their_heartbeats_and_the_follower_that_gets_th
         client.session(partition)
     cluster.turns(200)
     batches = record_batches(cluster)
-    cluster.until(lambda: cluster.now_us % (2 * MAINTENANCE_INTERVAL_US) == 190_000)
+    cluster.align(2 * MAINTENANCE_INTERVAL_US, 190_000)
     batches.clear()
     after_heartbeat(cluster)
 

@@ -19,7 +19,7 @@ def test_a_node_that_is_stopped_restarts_with_the_map_that_it_has_served(make_cl
     cluster = start(make_cluster)
     client, leader = cluster.client(), cluster.leader(0)
     client.hello(leader)
-    cluster.until(lambda: cluster.now_us % (2 * MAINTENANCE_INTERVAL_US) == 10_000)
+    cluster.align(2 * MAINTENANCE_INTERVAL_US, 10_000)
     client.ask(leader, CreateContext, "orders", False, client.deadline_us)
     cluster.until(lambda: all("orders" in host.state.map.context_numbers for host in cluster.hosts), turns=20)
 

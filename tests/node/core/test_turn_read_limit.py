@@ -18,7 +18,7 @@ def client(make_cluster, named):
     client = cluster.client()
     for _ in range(CACHED_EVENTS_MIN):
         client.append("cached", named("event"))
-    cluster.until(lambda: cluster.now_us % 200_000 == 10_000)
+    cluster.align(200_000, 10_000)
     for _ in range(2):  # After these, the leader has chosen a follower to stream to.
         client.append("uncached", named("event"))
         client.read("cached")

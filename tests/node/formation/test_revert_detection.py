@@ -38,7 +38,7 @@ def may_discard(host):
 
 
 def becomes_well(cluster):
-    return cluster.until(lambda: cluster.now_us % 250_000 == 0 and status(cluster.hosts[0].state)["well"])
+    return cluster.until(lambda: status(cluster.hosts[0].state)["well"])
 
 
 @pytest.mark.parametrize("restart", [False, True], ids=["same run", "later run"])

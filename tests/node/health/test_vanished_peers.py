@@ -75,7 +75,7 @@ def test_a_node_that_keeps_crashing_before_it_is_ready_does_not_extend_the_time(
 @pytest.mark.parametrize("leads", [False, True])
 def test_a_node_that_shuts_down_is_not_reported(well, leads):
     leaving = well.await_leader(1) if leads else follower(well)
-    well.until(lambda: well.now_us % 100_000 == 10_000)  # its next maintenance, which reports too, comes too late
+    well.align(100_000, 10_000)  # its next maintenance, which reports too, comes too late
     stopping = Stopping(requested=True)
 
     while not stopping.is_over(leaving.core, well.now_us):

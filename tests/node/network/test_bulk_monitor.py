@@ -34,6 +34,7 @@ class Proxy:
         self._queues = {}  # by route: when each message arrives, and what it is
         self._send, self._turn = cluster.send_link, cluster._turn
         cluster.send_link, cluster._turn = self._send_link, self._carry
+        cluster.skips_idle_time = False
 
     def _send_link(self, host, address, frames):
         route = self._cluster.route_of(host, address)

@@ -4,6 +4,7 @@ A `Cluster` runs turns of its hosts, a millisecond of simulated time apart. Mess
 `TestClient` speaks the protocol in the raw, so that a test can send what a well-behaved client never would.
 """
 
+import math
 import random
 import zlib
 from collections.abc import Callable, Iterable
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     from rewind_cluster.access.keys import ClusterKey
 
 TURN_US = 1000
+IDLE_STEP_MAX_US = 50_000  # A condition that depends on the time alone is noticed at most this late.
 WAIT_TURNS_MAX = 20_000
 DEFAULT = 1  # the number of the context `default`
 
@@ -95,6 +97,13 @@ class Host:
         """The node's state."""
         return self.core.state
 
+    @property
+    def due_us(self) -> float:
+        """The time at which the shipped loop would wake up."""
+        if self.node is None or self.paused:
+            return math.inf
+        return 0 if self.receive_queue or self.node.state.touched else self.node.deadline_us
+
     def start(self, **plan: Any) -> None:
         """Start the core on what the engine holds."""
         cluster = self.cluster
@@ -137,7 +146,7 @@ class Host:
             return
         node.set_storage_full(self.full, self.exhausted)
         node.state.free_bytes = self.room
-        if if_due and not self.receive_queue and not node.state.touched and now_us < node.deadline_us:
+        if if_due and now_us < self.due_us:
             node.begin_turn(now_us, now_us + self.wall_ahead_us)
             return
         self.cluster.stirred = True
@@ -200,6 +209,7 @@ class Cluster:
         self._routes: dict[bytes, tuple[str, str]] = {}
         self._numbers = 0
         self.stirred = False  # a host has had a turn since connections were last made
+        self.skips_idle_time = True  # A test that acts in every millisecond turns this off.
 
     def add_host(self, name: str) -> Host:
         """Add a machine that is no seed."""
@@ -218,8 +228,24 @@ class Cluster:
 
     def turns(self, count: int) -> None:
         """Let `count` milliseconds pass."""
-        for number in range(count):
-            self._turn(first=number == 0)
+        passed = 0
+        while passed < count:
+            passed += self._advance(count - passed, first=not passed)
+
+    def align(self, period_us: int, offset_us: int) -> None:
+        """Let time pass until the clock is `offset_us` past a multiple of `period_us`."""
+        self.turns((offset_us - self.now_us) % period_us // TURN_US)
+
+    def _advance(self, count_max: int, *, first: bool) -> int:
+        """Let a millisecond pass, or up to `count_max` while all hosts are idle. Return how many have passed."""
+        skipped = 0
+        if self.skips_idle_time and not first and not self.stirred:
+            idle_us = min(IDLE_STEP_MAX_US, *(host.due_us - self.now_us for host in self.hosts))
+            # The millisecond before a host's turn is not skipped, because a node measures the time between turns.
+            skipped = max(0, min(count_max, idle_us // TURN_US) - 2)
+            self.now_us += skipped * TURN_US
+        self._turn(first=first)
+        return skipped + 1
 
     def _turn(self, *, first: bool) -> None:
         """Let a millisecond pass. In the first of several each host has a turn: a test may have reached into it."""
@@ -232,11 +258,12 @@ class Cluster:
 
     def until(self, condition: Callable[[], Any], turns: int = WAIT_TURNS_MAX) -> Any:
         """Let time pass until `condition` holds, and return what it returned."""
-        for number in range(turns):
+        passed = 0
+        while passed < turns:
             found = condition()
             if found:
                 return found
-            self._turn(first=number == 0)
+            passed += self._advance(turns - passed, first=not passed)
         raise AssertionError(f"nothing of the kind happened within {turns} ms")
 
     # Network.

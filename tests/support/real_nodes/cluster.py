@@ -16,16 +16,18 @@ from rewind_node.tools.local.local_cluster import PROGRAM, LocalCluster, LocalNo
 
 WAIT_MAX_S = 90.0  # generous, because other tests and programs share the machine
 POLL_S = 0.02
+POLL_MAX_S = 0.15  # A long wait backs off to this, because many conditions ask a node for its status.
 
 
 def eventually(
-    condition: Callable[[], bool], complaint: str, timeout_s: float = WAIT_MAX_S, poll_s: float = POLL_S
+    condition: Callable[[], bool], complaint: str, timeout_s: float = WAIT_MAX_S, poll_s: float | None = None
 ) -> None:
     """Wait until a condition holds; on a timeout, fail with `complaint`, which describes it."""
-    give_up = time.monotonic() + timeout_s
+    started = time.monotonic()
     while not condition():
-        assert time.monotonic() < give_up, f"timed out after {timeout_s:.0f} s waiting until {complaint}"
-        time.sleep(poll_s)
+        waited_s = time.monotonic() - started
+        assert waited_s < timeout_s, f"timed out after {timeout_s:.0f} s waiting until {complaint}"
+        time.sleep(min(POLL_S + waited_s / 10, POLL_MAX_S) if poll_s is None else poll_s)
 
 
 class RealCluster(LocalCluster):

@@ -117,9 +117,11 @@ def stack():
 
 
 @pytest.fixture
-def cluster(stack, tmp_path):
+def cluster(request, stack, tmp_path):
+    """Return one node, unless the test asks for more: the package only ever talks to gateways."""
+    nodes = getattr(request, "param", 1)
     return stack.enter_context(
-        RealCluster(tmp_path / "nodes", nodes=3, partitions=3, port_base=free_port_base(3))
+        RealCluster(tmp_path / "nodes", nodes=nodes, partitions=3, port_base=free_port_base(nodes))
     ).serve()
 
 
@@ -203,6 +205,7 @@ def test_each_language_recognises_the_command_ids_of_the_other(shop, cluster, st
         assert first == [in_typescript("é-😀-1"), in_python("é-😀-2")] == [[2, 3, 2], [4, 33, 2]]
 
 
+@pytest.mark.parametrize("cluster", [3], indirect=True)
 def test_commands_a_subscription_and_a_group_outlast_kills_of_gateways_and_a_node(shop, cluster, start_gateway, stack):
     gateways = [start_gateway(cluster) for _ in range(2)]
     urls, output = [each.url() for each in gateways], shop / "kills.out"

@@ -50,6 +50,7 @@ class Buildah:
         root = Path(self("mount", container))
         run(
             *("mmdebstrap", "--variant=minbase", "--dpkgopt=force-unsafe-io", '--aptopt=Acquire::Retries "5"'),
+            '--aptopt=Acquire::Languages "none"',
             *(f"--dpkgopt=path-exclude=/usr/share/{folder}/*" for folder in LEFT_OUT),
             *(f"--include={package}" for package in packages),
             "--hook-dir=/usr/share/mmdebstrap/hooks/merged-usr",  # else all of Perl comes along to merge it

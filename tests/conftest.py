@@ -11,7 +11,7 @@ import signal
 import socket
 import struct
 from collections.abc import Generator, Iterator
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 
 import pytest
@@ -98,7 +98,10 @@ def pytest_itemcollected(item: pytest.Function) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """In parallel runs, keep tests that share a module fixture on one worker, and interleave the rest."""
+    """Leave out `tooling` tests unless `-m` names them. Keep a module fixture's tests together; interleave the rest."""
+    if "tooling" not in config.option.markexpr:
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("tooling")])
+        items[:] = [item for item in items if not item.get_closest_marker("tooling")]
     for item in items:
         if _shares_a_fixture(item) and not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(str(item.path)))
@@ -137,9 +140,14 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
-    """See `_refuse_skip`: this is for a whole module that skips itself."""
-    report = yield
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Let one worker at a time import a file, so that only the first compiles it. Refuse a module that skips itself."""
+    with ExitStack() as stack:
+        if isinstance(collector, pytest.Module):
+            fcntl.flock(stack.enter_context(collector.path.open("rb")), fcntl.LOCK_EX)
+        report = yield
     _refuse_skip(report)
     return report
 

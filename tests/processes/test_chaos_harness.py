@@ -216,6 +216,7 @@ def left_of(pid: int, temporary: Path) -> list[str]:
     return [*interfaces, *spaces, *mounts, *(path.name for path in temporary.glob("rewind-chaos-*"))]
 
 
+@pytest.mark.tooling
 def test_a_terminated_run_leaves_nothing_behind(tmp_path: Path) -> None:
     temporary = tmp_path / "tmp"
     temporary.mkdir()
@@ -244,6 +245,7 @@ def test_the_next_run_removes_the_leftovers_of_a_killed_one(tmp_path: Path) -> N
     assert [each for each in after if str(process.pid) in each] == []
 
 
+@pytest.mark.tooling
 def test_a_bug_that_only_a_crash_shows_is_found(scratch: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for timeout in ("ARRIVE_S", "GROUPS_S"):  # consumers wait in vain for what is lost
         monkeypatch.setattr(f"chaos.verdict.{timeout}", 1.0)

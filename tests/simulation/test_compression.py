@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from planted.plant import Change, Plant, planted
 from simulator.faults.compression import ROWS
 from simulator.profiles import campaign_plan, draw_plan
@@ -44,6 +45,7 @@ def test_every_promise_is_kept_with_compressed_rows():
     assert outcome.counts["cluster"][ROWS] > 20
 
 
+@pytest.mark.tooling
 def test_a_planted_scan_that_does_not_decompress_is_found():
     with planted(STORED_SCAN):
         assert run(compressed_plan()).findings

@@ -1,12 +1,10 @@
 """The plans that are made for planted bugs are clean without them. `tox -e planted` runs them with the bugs."""
 
 import pytest
-from planted.plans import order_plans
 from planted.plans.made_plans import PLANS, SHOWN_BY
 from simulator.run import run
 
-# `test_planted_order.py` runs the plans of the one order.
-NAMES = sorted(set(SHOWN_BY.values()) - set(order_plans.SHOWN_BY.values()))
+NAMES = sorted(set(SHOWN_BY.values()))
 
 
 @pytest.mark.parametrize("name", NAMES)

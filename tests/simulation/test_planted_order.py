@@ -21,6 +21,7 @@ NOT_A_WRONG_ORDER = {
 
 
 @pytest.mark.parametrize("plant", ordering.PLANTS, ids=lambda plant: plant.name)
+@pytest.mark.tooling
 def test_a_planted_bug_is_found_on_its_own_plan_which_is_clean_without_it(plant):
     catch = hunt(plant, seeds_max=0)
 

@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from long_runs import long_only
 from planted.catalogue import PLANTS
 from planted.hunt import hunt
 from simulator.clients.workload import Workload
@@ -72,11 +71,11 @@ def test_damage_that_nobody_reads_on_any_replica_is_repaired_before_the_logs_are
     [
         ("diverged log repaired", LAST_COPY_LOST),
         ("lost events not reported", FALSELY_WELL),
-        *long_only(
-            ("discarded without a majority", DISCARDED_TOO_SOON), ("corrupt replica serves no repair", NO_SERVICE)
-        ),
+        ("discarded without a majority", DISCARDED_TOO_SOON),
+        ("corrupt replica serves no repair", NO_SERVICE),
     ],
 )
+@pytest.mark.tooling
 def test_a_planted_bug_is_found(name, finding):
     catch = hunt(PLANTS[name], seeds_max=0)
 

@@ -71,6 +71,7 @@ def test_a_plan_survives_being_written_down():
         assert from_json(plan.to_json()) == plan
 
 
+@pytest.mark.tooling
 def test_a_campaign_goes_on_where_it_stopped_and_one_job_gives_the_same_results_as_two(tmp_path):
     results = tmp_path / "results.jsonl"
     whole = simulate("--seeds", SHORT_SEEDS, "--jobs", "2", "--json", str(results))
@@ -96,6 +97,7 @@ def test_a_seed_is_reported_with_the_command_that_runs_it_again():
     assert "again: python tests/support/simulate.py --seed 300006" in reported.stdout
 
 
+@pytest.mark.tooling
 def test_a_stored_plan_can_be_run(tmp_path):
     plan_file = tmp_path / "plan.json"
     plan_file.write_text(small(9, operations=10).to_json())
@@ -106,6 +108,7 @@ def test_a_stored_plan_can_be_run(tmp_path):
     assert "10 operations" in reported.stdout
 
 
+@pytest.mark.tooling
 def test_the_branches_that_the_core_never_took_are_listed():
     reported = simulate("--seeds", "300002-300002", "--coverage")
 
@@ -126,6 +129,7 @@ def test_a_core_that_answers_reads_without_a_majority_is_found_out(monkeypatch):
     assert all(finding.operations for finding in stale)
 
 
+@pytest.mark.tooling
 def test_a_core_that_acknowledges_with_a_single_copy_is_found_out_and_its_plan_shrinks(monkeypatch):
     monkeypatch.setattr("state_checks.ENABLED", False)  # They would end the run before anything is lost.
     monkeypatch.setattr(voter_set, "agreed_index", max)
@@ -161,6 +165,7 @@ def test_an_exception_in_the_core_is_a_violation_with_its_traceback(monkeypatch)
     assert "KeyError: 'gone'" in finding.text
 
 
+@pytest.mark.tooling
 def test_a_cluster_that_stops_serving_is_found_out(monkeypatch):
     monkeypatch.setattr("simulator.verdict.CALLS_END_US", 3_000_000)
     monkeypatch.setattr("simulator.verdict.SERVES_US", 1_000_000)
@@ -172,6 +177,7 @@ def test_a_cluster_that_stops_serving_is_found_out(monkeypatch):
     assert kinds >= {findings.CALL_NEVER_ENDS, findings.NO_SERVICE, findings.NO_CATCH_UP}
 
 
+@pytest.mark.tooling
 def test_a_client_that_hands_nothing_on_to_its_consumers_is_found_out(monkeypatch):
     monkeypatch.setattr(Subscriptions, "received", lambda *_: None)
 
@@ -181,6 +187,7 @@ def test_a_client_that_hands_nothing_on_to_its_consumers_is_found_out(monkeypatc
 
 
 @pytest.mark.parametrize("options", [(), ("--seed", "1", "--seeds", "1-2"), ("--seeds", "5"), ("--seeds", "5-1")])
+@pytest.mark.tooling
 def test_a_call_of_the_runner_that_makes_no_sense_is_refused(options):
     refused = simulate(*options)
 

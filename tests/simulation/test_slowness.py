@@ -109,6 +109,7 @@ def test_appends_end_although_the_majority_needs_a_slow_link(kind):
 
 
 @pytest.mark.parametrize("bug", ["elections without backoff", "new leader without a longer timeout"])
+@pytest.mark.tooling
 def test_elections_that_never_end_over_a_slow_link_are_found(bug, monkeypatch):
     monkeypatch.setattr("simulator.faults.slowness.LONG_DELAY_US", (1_100_000, 1_100_000))
     monkeypatch.setattr(liveness, "ELECTED_US", 40_000_000)

@@ -31,6 +31,7 @@ def test_a_move_that_is_struck_goes_on_and_nothing_is_lost(kind: str) -> None:
     assert not outcome.findings
 
 
+@pytest.mark.tooling
 def test_a_controller_that_lets_no_copy_wait_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Layout, "is_busy", lambda *_: False)
     monkeypatch.setattr(Layout, "free_nodes", lambda layout: list(layout.states))

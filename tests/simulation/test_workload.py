@@ -106,6 +106,7 @@ def repeated_appends(outcome: Outcome) -> list[list[Answer]]:
     return [answers for answers in made.values() if len(answers) > 1]
 
 
+@pytest.mark.tooling
 def test_an_append_of_unknown_outcome_is_made_again_with_the_same_ids_and_expectations(outcome):
     # Not every run has such an append, so further seeds with cuts are tried if need be.
     others = (run(draw_plan(CUTS_SEED + number * len(PROFILES))) for number in range(1, 6))

@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
 from consensus.membership_steps import learners
 from simulator.faults.kinds import apply, draw_faults, heal_all
 from simulator.randomness import source
@@ -55,6 +56,7 @@ def test_keeping_the_trace_does_not_change_its_hash(make_world: Any) -> None:
     assert (silent.trace_lines == [], reported.trace_lines == []) == (True, False)
 
 
+@pytest.mark.tooling
 def test_a_seed_takes_the_same_course_in_every_process() -> None:
     def hash_of_run(hash_seed: int) -> str:
         environment = os.environ | {"PYTHONHASHSEED": str(hash_seed), "PYTHONPATH": str(SUPPORT)}

@@ -31,6 +31,7 @@ def terms(world: Any) -> int:
     return len({(facts["partition"], facts["term"]) for facts in reported if facts["partition"] != "0"})
 
 
+@pytest.mark.tooling
 def test_leaders_and_candidates_of_a_hounded_partition_are_hit_at_once(make_world: Any) -> None:
     hits = Counter[str]()
     for seed in range(6):
@@ -44,6 +45,7 @@ def test_leaders_and_candidates_of_a_hounded_partition_are_hit_at_once(make_worl
     assert hits.keys() == {"crash", "crash-other", "part", "strand", "shake"}
 
 
+@pytest.mark.tooling
 def test_a_swinging_voter_lets_terms_pass_and_crashes_after_it_has_voted(make_world: Any) -> None:
     passed = voted = 0
     for seed in range(10):
@@ -58,6 +60,7 @@ def test_a_swinging_voter_lets_terms_pass_and_crashes_after_it_has_voted(make_wo
     assert voted > 3
 
 
+@pytest.mark.tooling
 def test_the_second_in_a_duel_wants_its_change_before_it_has_committed_anything(make_world: Any) -> None:
     refusals = []
     for seed in range(4):

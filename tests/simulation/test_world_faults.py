@@ -66,6 +66,7 @@ def test_a_cluster_serves_again_after_any_fault_has_ended(make_world: Any, kind:
 
 
 @pytest.mark.parametrize("kind", FAULT_KINDS)
+@pytest.mark.tooling
 def test_a_fault_ends_by_itself(make_world: Any, kind: str) -> None:
     world = make_world(keep_trace=False).bootstrap()
 

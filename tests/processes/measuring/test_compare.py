@@ -18,6 +18,7 @@ QUICK = ["--stores", "rewind", "--seconds", "0.3", "--warm-up", "0.1", "--events
 WAIT_MAX_S = 200.0
 
 
+@pytest.mark.tooling
 def test_one_command_measures_and_writes_results(tmp_path: Path) -> None:
     words = [sys.executable, str(PROGRAM), *QUICK, "--rounds", "1", "--output", str(tmp_path / "RESULTS.md")]
     commands = "command,command-dcb,command-app"
@@ -41,6 +42,7 @@ def test_one_command_measures_and_writes_results(tmp_path: Path) -> None:
     assert all(each["subscription"]["delivery p50, ms"] > 0 for each in rounds)
 
 
+@pytest.mark.tooling
 def test_an_interrupted_comparison_leaves_nothing_behind(tmp_path: Path) -> None:
     temporary = tmp_path / "temporary"
     temporary.mkdir()

@@ -25,6 +25,7 @@ def run(program: str, *words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=WAIT_MAX_S, check=False)
 
 
+@pytest.mark.tooling
 def test_partitions_are_measured_one_number_after_the_other(tmp_path: Path) -> None:
     result = run("scaling.py", *SCALING, "--rounds", "1", "--output", str(tmp_path / "RESULTS.md"))
 
@@ -43,6 +44,7 @@ def test_scale_out_starts_nothing_without_a_cgroup(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.tooling
 def test_backup_restore_and_recovery_are_measured() -> None:
     result = run("backup.py", "--megabytes", "1", "--seconds", "0.2", "--json")
 
@@ -65,6 +67,7 @@ def test_more_than_the_disk_has_room_for_is_refused_before_anything_is_started(m
     assert "Traceback" not in result.stderr
 
 
+@pytest.mark.tooling
 def test_growth_is_measured_at_two_sizes(tmp_path: Path) -> None:
     program = [sys.executable, "-c", "import growth; growth.SAMPLES = 20; growth.main()"]
     options = ["--axes", "commands", "--scale", "0.001", "--output", str(tmp_path / "RESULTS.md")]
@@ -76,6 +79,7 @@ def test_growth_is_measured_at_two_sizes(tmp_path: Path) -> None:
     assert "| 100 command IDs in a stream |" in (tmp_path / "RESULTS.md").read_text()
 
 
+@pytest.mark.tooling
 def test_a_cluster_that_was_filled_in_bulk_serves_its_events_and_takes_more(tmp_path: Path) -> None:
     subject, stream = Compressed(free_port_base(3), 0), stream_name(7, "orders")
 

@@ -2,6 +2,7 @@
 
 `threading.Condition` takes and releases its lock in Python code. An exception there leaves the lock held, which blocks
 the other threads for ever, or not held, so that the end of the `with` block raises `RuntimeError` instead.
+Under gevent that remains possible, because there the lock itself is Python code.
 """
 
 import threading
@@ -10,6 +11,8 @@ from concurrent.futures import Future
 from operator import attrgetter
 from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
+
+REACQUIRE_S = 5.0  # An interrupt can leave gevent's lock taken but without an owner, and then nobody releases it.
 
 T = TypeVar("T")
 
@@ -30,7 +33,7 @@ class InterruptibleCondition(threading.Condition):
             return super().wait(timeout)
         except BaseException:
             if not self._is_owned():  # type: ignore[attr-defined]
-                self.acquire()
+                self.acquire(timeout=REACQUIRE_S)
             raise
 
 

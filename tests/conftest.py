@@ -98,10 +98,7 @@ def pytest_itemcollected(item: pytest.Function) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out `tooling` tests unless `-m` names them. Keep a module fixture's tests together; interleave the rest."""
-    if "tooling" not in config.option.markexpr:
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("tooling")])
-        items[:] = [item for item in items if not item.get_closest_marker("tooling")]
+    """In parallel runs, keep tests that share a module fixture on one worker, and interleave the rest."""
     for item in items:
         if _shares_a_fixture(item) and not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(str(item.path)))

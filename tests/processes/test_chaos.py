@@ -43,7 +43,7 @@ def test_real_nodes_keep_every_promise_through_one_fault_of_each_kind(
 
 def test_no_node_says_that_all_is_well_while_one_is_unreachable_behind_or_without_its_data(tmp_path: Path) -> None:
     course = [(3.0, "cannot dial out", 14.0), (20.0, "far behind", 14.0), (41.0, "disk lost, refilled slowly", 14.0)]
-    shape = Shape(clients=2, pause_ms=120, zones="abc")
+    shape = Shape(clients=2, pause_ms=240, zones="abc")
 
     with Scratch(tmp_path) as scratch:
         verdict, _ = play(

@@ -222,6 +222,7 @@ MUTATIONS = {
 
 
 @pytest.mark.parametrize("name", MUTATIONS)
+@pytest.mark.tooling
 def test_a_planted_bug_is_found(name: str) -> None:
     kind, change = MUTATIONS[name]
 

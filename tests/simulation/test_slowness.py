@@ -74,6 +74,7 @@ def test_a_subscriber_with_a_short_timeout_is_given_the_round_trips_to_a_distant
 
 
 @pytest.mark.parametrize("name", BUGS)
+@pytest.mark.tooling
 def test_a_planted_bug_is_found(name, monkeypatch):
     kind, finding, function, condition = BUGS[name]
 

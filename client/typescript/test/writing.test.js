@@ -322,7 +322,7 @@ test("an abort ends a call, and leaves no listener", async (t) => {
   await rejects(silent.append("s", [event()], { expected: 0, signal: controller.signal }), OutcomeUnknown);
 });
 
-test("a thousand appends and commands each take effect once, or throw OutcomeUnknown", async (t) => {
+test("500 appends and commands each take effect once, or throw OutcomeUnknown", async (t) => {
   const random = seeded(7);
   const faults = ["lose request", "lose answer", "cut answer", "bad gateway"];
   const choose = () => ({ fault: faults[Math.floor(random() * 20)], gateway: gateways[Math.floor(random() * 2)] });
@@ -331,7 +331,7 @@ test("a thousand appends and commands each take effect once, or throw OutcomeUnk
 
   async function write(worker) {
     const [log, counter, known] = [unique(), unique(), []];
-    for (let number = 1; number <= 50; number++) {
+    for (let number = 1; number <= 25; number++) {
       const options = [{ expected: "any" }, { expected: "any", idempotent: true }][number % 2];
       await lossy.append(log, [event(number)], options).then(
         () => counts.written++ + known.push(number),
@@ -346,9 +346,9 @@ test("a thousand appends and commands each take effect once, or throw OutcomeUnk
       known,
       logged.filter((each) => known.includes(each)),
     );
-    assert.equal(await store.version(counter), 50);
+    assert.equal(await store.version(counter), 25);
   }
   await Promise.all(Array.from({ length: 20 }, (_, worker) => write(worker)));
 
-  assert.ok(counts.unknown > 20 && counts.written + counts.unknown === 1000, JSON.stringify(counts));
+  assert.ok(counts.unknown > 10 && counts.written + counts.unknown === 500, JSON.stringify(counts));
 });

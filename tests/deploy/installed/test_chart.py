@@ -49,7 +49,7 @@ def rendered(*values, release="rewind", chart=CHART):
     """Return the chart's objects by `Kind/name`."""
     done = helm("template", release, chart, values=values)
     assert done.returncode == 0, done.stderr
-    found = [each for each in yaml.safe_load_all(done.stdout) if each]
+    found = [each for each in yaml.load_all(done.stdout, yaml.CSafeLoader) if each]
     objects = {f"{each['kind']}/{each['metadata']['name']}": each for each in found}
     assert len(objects) == len(found)
     return objects

@@ -18,7 +18,8 @@ from real_nodes.cluster import WAIT_MAX_S, eventually
 
 from installing.deploy_files import ROOT
 
-LEFT_OUT = ("doc", "info", "locale", "man")  # of /usr/share, as in Debian's slim images
+# Folders of /usr/share that Debian's slim images lack, and those with 200 MB for the web pages of Prometheus.
+LEFT_OUT = ("doc", "info", "locale", "man", "javascript", "nodejs")
 COMMAND_POLL_S = 2.0  # Each try starts a program, which takes the CPU from the service that it waits for.
 GET = "import sys, urllib.request; sys.stdout.buffer.write(urllib.request.urlopen(sys.argv[1]).read())"
 

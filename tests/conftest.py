@@ -36,6 +36,10 @@ settings.register_profile("rewind", deadline=None, print_blob=True)
 settings.load_profile("rewind")
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--fork-programs", action="store_true", help="start programs from fork servers, as -n does")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Reset inherited settings that would change the programs under test.
 
@@ -68,7 +72,8 @@ def _leave_the_shared_network() -> None:
 @pytest.fixture(scope="session", autouse=True)
 def _quick_starts(pytestconfig: pytest.Config) -> Iterator[None]:
     """In parallel runs, which are limited by CPU, fork nodes and commands from preloaded processes."""
-    with forked_programs() if hasattr(pytestconfig, "workerinput") else nullcontext():
+    is_wanted = hasattr(pytestconfig, "workerinput") or pytestconfig.getoption("fork_programs")
+    with forked_programs() if is_wanted else nullcontext():
         yield
 
 

@@ -2,8 +2,8 @@
 
 Within `forked_programs` a `Popen` of `python -m rewind_node` or `python -m rewind` gets a copy of that program's
 server. It is the caller's own child, with the arguments, environment and streams that were asked for, and runs the
-shipped `__main__`. Any other command, and one that needs another interpreter state than the server has, is started in
-the usual way.
+shipped `__main__`. Other Python code gets such a copy through `python_with`. Any other command, and one that needs
+another interpreter state than the server has, is started in the usual way.
 
 Copies share the server's string hashes, limits and umask, and all die with the test's process.
 
@@ -32,7 +32,10 @@ from typing import Any, NamedTuple
 from rewind_node.admin.process import PROGRAM as ADMIN
 from rewind_node.tools.local.parent_death import PR_SET_PDEATHSIG, dying_with_this_process
 
-PRELOADED = {"rewind_node": ("rewind_node.cli", "rewind_node.server", ADMIN[-1]), "rewind": ("rewind.cli",)}
+PRELOADED = {
+    "rewind_node": ("rewind_node.cli", "rewind_node.server", ADMIN[-1]),
+    "rewind": ("rewind.cli", "rewind.app"),
+}
 PR_SET_CHILD_SUBREAPER = 36
 REQUEST_BYTES_MAX = 1 << 17
 DESCRIPTORS_MAX = 8
@@ -52,6 +55,14 @@ class SpawnRequest(NamedTuple):
 
     def send(self, channel: socket.socket, descriptors: list[int]) -> None:
         socket.send_fds(channel, [json.dumps(self).encode()], descriptors)
+
+
+def python_with(module: str) -> list[str]:
+    """Return a command for Python, to be followed by `-c`, `-m` or a file, in which a program may be imported already.
+
+    Python itself ignores the option, so the command also works without a server.
+    """
+    return [sys.executable, "-P", f"-Xpreloaded={module}"]
 
 
 def _patch_popen(start: Callable[[SpawnRequest, list[int]], int | None]) -> Any:
@@ -94,7 +105,11 @@ def _forked(module: str) -> Iterator[None]:
 
     def start(request: SpawnRequest, descriptors: list[int]) -> int | None:
         command = request.command[len(wrapper) :] if request.command[: len(wrapper)] == wrapper else request.command
-        if [word for word in command if word != "-P"][:3] != [sys.executable, "-m", module]:
+        if command[:3] == python_with(module):
+            arguments = command[3:]
+        elif [word for word in command if word != "-P"][:3] == [sys.executable, "-m", module]:
+            arguments = command[command.index("-m") :]
+        else:
             return None
         if _start_settings(request.environment) != settings or any(map(os.isatty, descriptors)):
             return None
@@ -103,7 +118,7 @@ def _forked(module: str) -> Iterator[None]:
             prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # only temporarily: nothing here would reap other orphans
             try:
                 with answering:
-                    request._replace(command=command).send(channel, [*descriptors, answering.fileno()])
+                    request._replace(command=arguments).send(channel, [*descriptors, answering.fileno()])
                 return int(answer.recv(REQUEST_BYTES_MAX))
             finally:
                 prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
@@ -129,7 +144,7 @@ def _receive(channel: socket.socket) -> tuple[SpawnRequest, list[int]]:
 
 
 def _configure_process(request: SpawnRequest, descriptors: list[int]) -> None:
-    """Set this process's descriptors, directory, environment and arguments as `Popen` would have."""
+    """Set this process's descriptors, directory and environment as `Popen` would have."""
     aside = [fcntl.fcntl(descriptor, fcntl.F_DUPFD, max(request.numbers) + 1) for descriptor in descriptors]
     for descriptor in descriptors:
         os.close(descriptor)
@@ -139,7 +154,6 @@ def _configure_process(request: SpawnRequest, descriptors: list[int]) -> None:
     os.chdir(request.directory)
     os.environ.clear()
     os.environ.update(request.environment)
-    sys.argv[1:] = request.command[request.command.index("-m") + 2 :]
 
 
 def _serve(channel: socket.socket) -> tuple[SpawnRequest, list[int]]:
@@ -173,8 +187,9 @@ def _keep_a_spare() -> None:
     if not (spare := os.fork()):
         channel.close()
         with far_end:
-            received = _receive(far_end)
-        _configure_process(*received)
+            request, descriptors = _receive(far_end)
+        _configure_process(request, descriptors)
+        sys.argv[1:] = request.command[len(ADMIN) :]
         sys.exit(import_module(ADMIN[-1]).main())
     far_end.close()
 
@@ -189,12 +204,31 @@ def _keep_a_spare() -> None:
     usual = _patch_popen(start)
 
 
-if __name__ == "__main__":
-    program = sys.argv[2]
+def _run(arguments: list[str]) -> None:
+    """Do what Python does with these arguments."""
+    match arguments:
+        case ["-m", module, *rest]:
+            sys.argv[1:] = rest
+            runpy.run_module(module, run_name="__main__")
+        case ["-c", code, *rest]:
+            sys.argv[:] = ["-c", *rest]
+            exec(code, {"__name__": "__main__"})  # noqa: S102 - the test's own
+        case _:
+            sys.argv[:] = arguments
+            runpy.run_path(arguments[0], run_name="__main__")
+
+
+def main(descriptor: str, program: str) -> None:
+    """Import a program, and serve the requests that arrive on a socket."""
     for name in PRELOADED[program]:
         import_module(name)
     gc.freeze()  # a collection would write to every page, which the copies share
-    _configure_process(*_serve(socket.socket(fileno=int(sys.argv[1]))))
-    if [program, *sys.argv[1:2]] == ["rewind_node", "run"]:
+    request, descriptors = _serve(socket.socket(fileno=int(descriptor)))
+    _configure_process(request, descriptors)
+    if [program, *request.command[2:3]] == ["rewind_node", "run"]:
         _keep_a_spare()
-    runpy.run_module(program, run_name="__main__")
+    _run(request.command)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -2,9 +2,19 @@
 
 import shutil
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
-from installing.containers import Buildah
+from installing.images import Buildah, install_debian
+
+
+@pytest.fixture(scope="session")
+def debian(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Return the root of a fresh Debian, for tests to copy."""
+    root = tmp_path_factory.mktemp("debian")
+    install_debian(root)
+    yield root
+    shutil.rmtree(root)
 
 
 @pytest.fixture(scope="module")

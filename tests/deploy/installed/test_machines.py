@@ -14,7 +14,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 import pytest
-from installing.containers import COMMAND_POLL_S, Buildah, Container, run, site_of
+from installing.containers import COMMAND_POLL_S, Container, Site, run, site_of
 from installing.deploy_files import (
     BACKUP_UNIT,
     GATEWAY_UNIT,
@@ -29,10 +29,20 @@ from installing.deploy_files import (
     unit_start,
     unit_words,
 )
+from installing.images import Buildah
 from real_nodes.cluster import eventually
 
 HOSTS = ("a.example", "b.example", "c.example")
-CLONE = (f"--volume={ROOT}:/clone:ro", "--workingdir=/clone")
+CLONE = f"{ROOT}:/clone:ro"
+SHARED = ("opt", "usr")  # The machines share these folders, because nothing changes there after the installation.
+INSTALL_PACKAGES = """
+export DEBIAN_FRONTEND=noninteractive
+apt-get install -q -y --no-install-recommends adduser openssl python3-venv strace
+# Prometheus goes without its other dependencies, which are 200 MB of JavaScript for its web pages.
+(cd /tmp && apt-get download prometheus && dpkg --install --force-depends prometheus_*.deb && rm prometheus_*.deb)
+apt-get clean
+rm -r /var/lib/apt/lists
+"""
 AS_OPERATOR = "REWIND_SERVERS=b.example:7070 REWIND_CREDENTIALS=/root/cluster.key /opt/rewind/bin/"
 BACKUPS = "/mnt/backups"
 BACKUP_AGE = "rewind_backup_age_seconds"
@@ -80,18 +90,36 @@ def before_systemctl(lines: list[str]) -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def machines(buildah: Buildah, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
-    """Return the machines, set up. They share root's home, in place of copying files, and a backup disk."""
-    install, draw_key, enable = commands(UNIT)
+def installed(buildah: Buildah, debian: Path) -> Path:
+    """Return the root of a machine on which the packages and Rewind are installed."""
+    name, root = buildah.copy_of(debian)
+    script = "\n".join([INSTALL_PACKAGES, *commands(UNIT)[0]])
+    buildah("run", f"--volume={CLONE}", "--workingdir=/clone", name, "--", "sh", "-ec", script)
+    return root
+
+
+def machine(site: Site, host: str, installed: Path, folder: Path) -> Container:
+    """Return a copy of the installed machine. All share root's home, in place of copying files, and a backup disk."""
+    for name in (host, "home", "backups"):
+        (folder / name).mkdir(exist_ok=True)
+        (folder / name).chmod(0o755)
+    run("cp", "--archive", *(each for each in installed.iterdir() if each.name not in SHARED), folder / host)
+    volumes = [CLONE, f"{folder}/home:/root", f"{folder}/backups:{BACKUPS}"]
+    volumes += [f"{installed / name}:/{name}:ro" for name in SHARED]
+    return site.container(
+        folder / host, host, user="0:0", directory="/clone", variables=["PATH=/usr/sbin:/usr/bin"], volumes=volumes
+    )
+
+
+@pytest.fixture(scope="module")
+def machines(installed: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
+    """Return the machines, set up."""
+    _, draw_key, enable = commands(UNIT)
     draw_token, certify, scrape = commands(MONITORING / "prometheus.yml")
-    fresh = buildah.debian("python3-venv", "openssl", "prometheus", "strace")
-    buildah("run", *CLONE, fresh, "--", "sh", "-ec", "\n".join(install))
-    buildah("commit", "--rm", fresh, "machine")
-    (backups := tmp_path_factory.mktemp("backups")).chmod(0o755)
-    options = (*CLONE, f"--volume={tmp_path_factory.mktemp('home')}:/root", f"--volume={backups}:{BACKUPS}")
-    with site_of(buildah, [*HOSTS, "prometheus"]) as site:
-        prometheus = site.container("machine", "prometheus", *options)
-        machines = Machines({host: site.container("machine", host, *options) for host in HOSTS}, prometheus)
+    folder = tmp_path_factory.mktemp("machines")
+    with site_of([*HOSTS, "prometheus"]) as site:
+        prometheus = machine(site, "prometheus", installed, folder)
+        machines = Machines({host: machine(site, host, installed, folder) for host in HOSTS}, prometheus)
         prometheus.shell(*draw_key)
         for host, node in machines.nodes.items():
             node.shell(*before_systemctl(enable))

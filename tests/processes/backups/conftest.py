@@ -3,18 +3,14 @@
 import os
 import socket
 from collections.abc import Iterator
-from functools import cache
 from unittest.mock import patch
 from uuid import uuid4
 
-import botocore.session
 import pytest
 from fakes.s3 import DATA, PATH, running_fake_s3
 from real_nodes.s3_server import BUCKET, S3Server, running_s3_server, s3_variables, use_only
 
 from rewind_cluster.backups import s3_failures
-
-shared_loader = cache(botocore.session.create_loader)  # Loading the description of S3 would be most of each test.
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +47,6 @@ def server():
 
     with patch.dict(os.environ), pytest.MonkeyPatch.context() as patches, running_fake_s3() as server:
         patches.setattr(socket, "getaddrinfo", only_loopback)
-        patches.setattr(botocore.session, "create_loader", shared_loader)
         use_only(patches, s3_variables(server.endpoint))
         server.objects[f"p/{PATH}"] = DATA
         yield server

@@ -10,6 +10,7 @@ import sys
 from contextlib import ExitStack
 
 import pytest
+from fork_server import python_with
 from real_nodes.cluster import eventually
 from real_nodes.keyed_cluster import command
 
@@ -119,7 +120,7 @@ def restored(cluster, repository):
 
 def test_the_last_release_is_upgraded_node_by_node_and_its_data_and_backup_open(make_cluster, tmp_path):
     old_python, repository = os.environ["OLD_PYTHON"], tmp_path / "repository"
-    old, new = [old_python, "-P", "-m", "rewind_node"], [sys.executable, "-P", "-c", NEW_NODE]
+    old, new = [old_python, "-P", "-m", "rewind_node"], [*python_with("rewind_node"), "-c", NEW_NODE]
     program = list(old)
     cluster = make_cluster(program=program).serve()
     old_level, (first, second, third) = cluster.status()["level"], cluster.nodes

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import duckdb
 import pytest
+from fork_server import python_with
 from node_storage.searching import files_with
 from real_nodes.cluster import RealCluster, eventually
 from real_nodes.keyed_cluster import command
@@ -205,7 +206,7 @@ def test_events_that_a_released_version_wrote_leave_all_files_after_the_upgrade(
     with tarfile.open(Path(__file__).parent / "released" / f"{version}.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian's Python 3.11.2 has none.
         archive.extractall(tmp_path / "cluster")  # noqa: S202 - The archive is our own.
-    cluster = make_cluster(partitions=2, program=(sys.executable, "-P", "-c", NODE_WITH_SHORT_DELAYS))
+    cluster = make_cluster(partitions=2, program=(*python_with("rewind_node"), "-c", NODE_WITH_SHORT_DELAYS))
     assert len(files_with_word(cluster)) >= 3
 
     def erase() -> bool:
@@ -235,7 +236,7 @@ def test_events_that_a_released_version_wrote_leave_all_files_after_the_upgrade(
 
 @pytest.mark.parametrize(("table", "byte", "bit"), [("positions", -1, 6), ("pieces", -1, 6), ("pieces", 1, 1)])
 def test_a_corrupt_key_that_no_reader_needs_does_not_keep_deleted_data_on_the_disk(make_cluster, table, byte, bit):
-    cluster = make_cluster(nodes=1, partitions=1, program=(sys.executable, "-P", "-c", NODE_WITH_SHORT_DELAYS))
+    cluster = make_cluster(nodes=1, partitions=1, program=(*python_with("rewind_node"), "-c", NODE_WITH_SHORT_DELAYS))
     with rewind.connect(cluster.serve().url, timeout=60) as store:
         # A tag raises the data format at once. In its first second, a new node would store entries whole.
         store.append("first", NewEvent("Tagged", b"", tags=["any"]))
@@ -314,7 +315,7 @@ def test_a_full_disk_takes_appends_again_after_a_deletion_and_shrinks_once_it_ha
 
 
 def test_deletions_on_a_full_disk_keep_rows_compressed_although_the_setting_is_off(make_cluster, mount):
-    cluster = make_cluster(nodes=1, partitions=1, program=(sys.executable, "-P", "-c", NODE_WITH_SHORT_DELAYS))
+    cluster = make_cluster(nodes=1, partitions=1, program=(*python_with("rewind_node"), "-c", NODE_WITH_SHORT_DELAYS))
     node = cluster.nodes[0]
     mount(node.directory, size=26 << 20)
     with rewind.connect(cluster.serve().url, timeout=60) as store:

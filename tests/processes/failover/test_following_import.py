@@ -3,7 +3,6 @@
 import random
 import signal
 import subprocess
-import sys
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -11,6 +10,7 @@ from contextlib import ExitStack, suppress
 
 import psycopg
 import pytest
+from fork_server import python_with
 from postgresql import postgresql_server
 from real_nodes.cluster import eventually
 
@@ -60,7 +60,7 @@ def test_each_row_arrives_once(cluster, bug):
         # The planted bug would otherwise end the import early, at a stream's missing version.
         planted = bug and bug + "from rewind.cli.moving import move; move.refuse = lambda *_: None\n"
         words = "--servers", cluster.servers, "import", server.url, "--query", "select * from events", "--follow"
-        command = [sys.executable, "-P", "-c", planted + PROGRAM, *words]
+        command = [*python_with("rewind"), "-c", planted + PROGRAM, *words]
         follower = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
         stack.callback(follower.kill)
         pool, stop = stack.enter_context(ThreadPoolExecutor(4)), threading.Event()

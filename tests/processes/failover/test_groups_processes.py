@@ -3,7 +3,6 @@
 import asyncio
 import inspect
 import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -12,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from fork_server import python_with
 from long_runs import scaled
 from real_nodes import group_worker
 from real_nodes.cluster import RealCluster, eventually
@@ -43,7 +43,15 @@ class Workers:
         self.path.touch()
 
     def start(self, client: str) -> subprocess.Popen[bytes]:
-        command = [sys.executable, WORKER, self._url, self._group, str(self.path), client, str(self._max_attempts)]
+        command = [
+            *python_with("rewind"),
+            WORKER,
+            self._url,
+            self._group,
+            str(self.path),
+            client,
+            str(self._max_attempts),
+        ]
         worker = subprocess.Popen(dying_with_this_process(command))
         self._running.append(worker)
         return worker

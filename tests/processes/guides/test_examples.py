@@ -14,6 +14,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
+from fork_server import python_with
 from real_nodes.cluster import RealCluster, eventually
 
 import rewind
@@ -97,7 +98,7 @@ projection.main(["--servers", {servers!r}, "--once", {file!r}])
 def die_before(statements: int, served: RealCluster, file: Path) -> None:
     """Run the projection until it is about to execute SQL statement number `statements`, and kill it there."""
     code = DYING.format(folder=str(EXAMPLES), statements=statements, servers=served.servers, file=str(file))
-    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == -signal.SIGKILL
+    assert subprocess.run([*python_with("rewind"), "-c", code], check=False).returncode == -signal.SIGKILL
 
 
 def balances(bank: ModuleType, store: rewind.Store) -> dict[str, tuple[int, int]]:

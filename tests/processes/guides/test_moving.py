@@ -1,14 +1,12 @@
 """The commands of `docs/operate/more-partitions.md` that move all events to another cluster, run as written."""
 
-import os
 import re
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from real_nodes.cluster import RealCluster
+from real_nodes.shell import run_script
 
 import rewind
 from rewind import NewEvent
@@ -63,9 +61,8 @@ def test_after_a_move_everything_is_there_and_groups_go_on_where_they_were(
         r'^```bash title="move"\n(.*?)^```', GUIDE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL
     )
     commands = commands.replace("a.example:7070", old.servers).replace("d.example:7070", new.servers)
-    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 
-    subprocess.run(["/bin/bash", "-e", "-c", commands], check=True, cwd=tmp_path, env={**os.environ, "PATH": path})
+    run_script(commands, tmp_path)
 
     with rewind.connect(new.servers) as store:
         assert {context.name: context.ordered for context in store.contexts()} == {"default": False, "shop": True}

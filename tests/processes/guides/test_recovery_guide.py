@@ -2,13 +2,13 @@
 
 import re
 import shutil
-import subprocess
 from datetime import UTC, datetime
 
 import pytest
 from real_nodes.cluster import WAIT_MAX_S, eventually
-from real_nodes.guides import DOCS, block, shell_environment
+from real_nodes.guides import DOCS, block
 from real_nodes.keyed_cluster import KeyedCluster, command
+from real_nodes.shell import run_script
 
 import rewind
 from rewind import NewEvent
@@ -28,9 +28,7 @@ def run(name, node=None, cluster=None, **words):
         commands = commands.replace("> ~/written-since.jsonl", "")
     for word, value in words.items():
         commands = re.sub(rf"\b{word}\b", value, commands)
-    return subprocess.check_output(
-        ["/bin/bash", "-e", "-c", commands], env=shell_environment(), text=True, timeout=WAIT_MAX_S
-    )
+    return run_script(commands)
 
 
 def append(store, kind, count):

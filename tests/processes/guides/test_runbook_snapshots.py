@@ -12,6 +12,7 @@ import pytest
 from real_nodes.cluster import WAIT_MAX_S, eventually
 from real_nodes.guides import block, holds, shell_environment
 from real_nodes.keyed_cluster import command
+from real_nodes.shell import run_script
 
 import rewind
 from rewind_node.tools.local.demo import free_port_base
@@ -29,11 +30,11 @@ def script(title, cluster, node, **words):
     text = text.replace("/var/lib/rewind", str(node.directory)).replace("~/", f"{node.directory.parent}/")
     for word, value in words.items():
         text = re.sub(rf"\b{word}\b", str(value), text)
-    return ["/bin/bash", "-e", "-c", text]
+    return text
 
 
 def run(*arguments, **words):
-    return subprocess.check_output(script(*arguments, **words), env=shell_environment(), text=True, timeout=WAIT_MAX_S)
+    return run_script(script(*arguments, **words))
 
 
 def shows(node, title):
@@ -169,8 +170,8 @@ def test_the_events_of_a_first_history_are_exported_and_the_second_goes_on(clust
     cluster.stop()
     ports = dict(zip(("7170", "7171", "7172"), count(free_port_base(1)), strict=False))
     start_alone = script("start alone", cluster, n1, **words, **ports)
-    start_alone[-1] = start_alone[-1].replace("rewind-node run", "exec rewind-node run")
-    with subprocess.Popen(start_alone, env=shell_environment()) as alone:
+    start_alone = start_alone.replace("rewind-node run", "exec rewind-node run")
+    with subprocess.Popen(["/bin/bash", "-e", "-c", start_alone], env=shell_environment()) as alone:
         try:
             asking = ("--servers", f"127.0.0.1:{ports['7170']}", "status", "--wait")
             assert command(*asking).code == 0

@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from uuid import uuid4
 
 import anyio
+from fork_server import python_with
 from starlette.applications import Starlette
 from starlette.responses import JSONResponse
 from starlette.routing import Route
@@ -78,7 +79,7 @@ class Server:
 
     def __init__(self, target, source, folder, url):
         self._output, self._log = (folder / f"{uuid4()}.{kind}" for kind in ("out", "log"))
-        command = [sys.executable, "-m", "uvicorn", target, "--app-dir", source, "--port=0", "--no-access-log"]
+        command = [*python_with("rewind"), "-m", "uvicorn", target, "--app-dir", source, "--port=0", "--no-access-log"]
         environment = os.environ | {"REWIND_SERVERS": url}
         with self._output.open("w") as output, self._log.open("w") as log:
             self._process = subprocess.Popen(command, cwd=folder, env=environment, stdout=output, stderr=log)

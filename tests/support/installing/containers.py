@@ -1,10 +1,5 @@
-"""Containers without an engine: buildah's chroot for their files, and a network namespace each for their addresses.
+"""Containers without an engine: bubblewrap for their files, and a network namespace each for their addresses."""
 
-No registry is used: Debian is assembled from its packages.
-"""
-
-import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -18,10 +13,7 @@ from real_nodes.cluster import WAIT_MAX_S, eventually
 
 from installing.deploy_files import ROOT
 
-# Folders of /usr/share that Debian's slim images lack, and those with 200 MB for the web pages of Prometheus.
-LEFT_OUT = ("doc", "info", "locale", "man", "javascript", "nodejs")
 COMMAND_POLL_S = 2.0  # Each try starts a program, which takes the CPU from the service that it waits for.
-GET = "import sys, urllib.request; sys.stdout.buffer.write(urllib.request.urlopen(sys.argv[1]).read())"
 
 
 def run(*command: str | Path, cwd: Path = ROOT) -> str:
@@ -29,42 +21,6 @@ def run(*command: str | Path, cwd: Path = ROOT) -> str:
     done = subprocess.run(command, cwd=cwd, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     assert done.returncode == 0, f"{command} ended with {done.returncode}:\n{done.stdout[-4000:]}{done.stderr[-4000:]}"
     return done.stdout
-
-
-class Buildah:
-    """The `buildah` program, with its images and containers in a directory."""
-
-    def __init__(self, directory: Path) -> None:
-        # Overlayfs cannot be nested, as it would be where the tests run in a container. `vfs` copies instead.
-        is_nested = "overlay" in run("stat", "--file-system", "--format=%T", directory)
-        driver = ["--storage-driver=overlay", "--storage-opt=overlay.skip_mount_home=true"]
-        self.command = ["env", "BUILDAH_ISOLATION=chroot", "buildah"]
-        self.command += ["--storage-driver=vfs"] if is_nested else driver
-        self.command += [f"--root={directory / 'store'}", f"--runroot={directory / 'run'}"]
-
-    def __call__(self, *arguments: str) -> str:
-        return run(*self.command, *arguments).strip()
-
-    def debian(self, *packages: str) -> str:
-        """Return a container with a fresh Debian 12, whose pip has the index and the certificates of this machine's."""
-        container = self("from", "scratch")
-        root = Path(self("mount", container))
-        run(
-            *("mmdebstrap", "--variant=minbase", "--dpkgopt=force-unsafe-io", '--aptopt=Acquire::Retries "5"'),
-            '--aptopt=Acquire::Languages "none"',
-            *(f"--dpkgopt=path-exclude=/usr/share/{folder}/*" for folder in LEFT_OUT),
-            *(f"--include={package}" for package in packages),
-            "--hook-dir=/usr/share/mmdebstrap/hooks/merged-usr",  # else all of Perl comes along to merge it
-            *("bookworm", root),
-        )
-        settings = ["[global]", "timeout = 120"]
-        if certificates := os.environ.get("PIP_CERT"):
-            shutil.copy(certificates, root / "etc/pip.crt")
-            settings.append("cert = /etc/pip.crt")
-        if index := os.environ.get("PIP_INDEX_URL"):
-            settings.append(f"index-url = {index}")
-        (root / "etc/pip.conf").write_text("\n".join(settings), encoding="utf-8")
-        return container
 
 
 class Container:
@@ -86,7 +42,7 @@ class Container:
 
     def get(self, url: str) -> str:
         """Return what HTTP answers at an IP address, asked from here. It must be a success."""
-        return run(*self.on_network, sys.executable, "-S", "-c", GET, url)
+        return run(*self.on_network, "curl", "--silent", "--show-error", "--fail", "--noproxy", "*", url)
 
     def wait_for(self, words: str, command: str) -> None:
         """Run a command until it prints some words."""
@@ -130,8 +86,8 @@ class Container:
 class Site:
     """Hosts that know each other by name, and reach nothing else."""
 
-    def __init__(self, buildah: Buildah, network: Network, machines: Mapping[str, str]) -> None:
-        self._buildah, self._network, self._machines = buildah, network, machines
+    def __init__(self, network: Network, machines: Mapping[str, str]) -> None:
+        self._network, self._machines = network, machines
         self.containers: list[Container] = []
         self._hosts = "".join(f"{network.address(machine)} {host}\n" for host, machine in machines.items())
 
@@ -139,23 +95,31 @@ class Site:
         """Return a host's IP address."""
         return self._network.address(self._machines[host])
 
-    def container(self, image: str, host: str, *options: str) -> Container:
-        """Return a new container at a host's address. `options` are those of `buildah run`."""
-        name, machine = self._buildah("from", "--pull-never", image), self._machines[host]
-        root = Path(self._buildah("mount", name))
+    def container(
+        self, root: Path, host: str, *, user: str, directory: str, variables: Sequence[str], volumes: Sequence[str]
+    ) -> Container:
+        """Return a container at a host's address, with settings in Docker's notation. Only root has capabilities."""
         (root / "etc/hosts").write_text(f"127.0.0.1 localhost\n{self._hosts}", encoding="utf-8")
         (root / "etc/hosts").chmod(0o644)
-        entry = [*self._buildah.command, "run", "--no-hosts", *options, name, "--"]
-        self.containers.append(Container(self._network.command(machine), entry, root))
+        uid, gid = user.split(":")
+        accounts = (line.split(":") for line in (root / "etc/passwd").read_text("utf-8").splitlines())
+        (home,) = (fields[5] for fields in accounts if fields[2] == uid)
+        entry = ["bwrap", "--bind", str(root), "/", "--dev", "/dev", "--proc", "/proc", "--ro-bind", "/sys", "/sys"]
+        for source, target, *mode in (each.split(":") for each in volumes):
+            (root / target.lstrip("/")).mkdir(parents=True, exist_ok=True)  # `bwrap` would close parents to others
+            entry += ["--ro-bind" if mode == ["ro"] else "--bind", source, target]
+        entry += ["--chdir", directory, "setpriv", f"--reuid={uid}", f"--regid={gid}", "--clear-groups"]
+        entry += ["--inh-caps=-all", "env", "--ignore-environment", f"HOME={home}", *variables]
+        self.containers.append(Container(self._network.command(self._machines[host]), entry, root))
         return self.containers[-1]
 
 
 @contextmanager
-def site_of(buildah: Buildah, hosts: Sequence[str]) -> Iterator[Site]:
+def site_of(hosts: Sequence[str]) -> Iterator[Site]:
     """Yield a site, of which nothing runs afterwards."""
     machines = {host: str(number) for number, host in enumerate(hosts)}  # the names of interfaces are short
     with Network(machines.values()) as network:
-        site = Site(buildah, network, machines)
+        site = Site(network, machines)
         try:
             yield site
         finally:

@@ -8,9 +8,11 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
+import botocore.session
 import pytest
 
 from real_nodes.cluster import eventually
@@ -26,6 +28,8 @@ from rewind_cluster.backups import s3, s3_failures
 s3_failures.PAUSE_MAX_S = s3_failures.FIRST_PAUSE_S
 s3.S3Repository("s3://{BUCKET}").write("ready", b"x" * 100_000)
 """
+
+shared_loader = cache(botocore.session.create_loader)  # Loading the description of S3 would be most of each test.
 
 
 def s3_variables(endpoint: str) -> dict[str, str]:
@@ -45,6 +49,7 @@ def s3_variables(endpoint: str) -> dict[str, str]:
 
 def use_only(monkeypatch: pytest.MonkeyPatch, variables: dict[str, str]) -> None:
     """Replace the machine's settings for S3 and for proxies."""
+    monkeypatch.setattr(botocore.session, "create_loader", shared_loader)
     for name in [name for name in os.environ if name.startswith("AWS_") or name.lower().endswith("_proxy")]:
         monkeypatch.delenv(name)
     for name, value in variables.items():

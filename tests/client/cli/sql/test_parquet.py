@@ -4,7 +4,6 @@ import json
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from datetime import timedelta
 from itertools import count
@@ -13,6 +12,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 from client_lab.both_shells import PAUSE_S
+from fork_server import python_with
 
 from rewind import ALL, NewEvent
 from rewind.arrow import SCHEMA
@@ -146,7 +146,17 @@ def test_the_next_run_completes_an_export_that_was_killed_at_any_step(cluster, s
         next_day()
         store.append("later", PLAIN)
 
-        command = [sys.executable, "-c", KILLED, str(step), "--servers", cluster.url, "export", "--parquet", copy]
+        command = [
+            *python_with("rewind"),
+            "-c",
+            KILLED,
+            str(step),
+            "--servers",
+            cluster.url,
+            "export",
+            "--parquet",
+            copy,
+        ]
         code = subprocess.run(command, check=False).returncode
         store.delete_stream(f"new-{step}")
         export()

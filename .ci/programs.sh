@@ -2,7 +2,7 @@
 
 from_conda_forge() {
     if [ ! -d "$programs/${1%=*}/bin" ]; then
-        command -v micromamba >/dev/null || { echo "install $1, or micromamba to get it" >&2; exit 1; }
+        command -v micromamba >/dev/null || { echo "install $1, or micromamba to get it" >&2; return 1; }
         micromamba create -q -y -p "$programs/${1%=*}" --override-channels -c conda-forge "$1"
     fi
     PATH="$programs/${1%=*}/bin:$PATH"

@@ -71,7 +71,7 @@ def _leave_the_shared_network() -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def _quick_starts(pytestconfig: pytest.Config) -> Iterator[None]:
-    """In parallel runs, which are limited by CPU, fork nodes and commands from preloaded processes."""
+    """In parallel runs, and with `--fork-programs`, fork nodes and commands from preloaded processes."""
     is_wanted = hasattr(pytestconfig, "workerinput") or pytestconfig.getoption("fork_programs")
     with forked_programs() if is_wanted else nullcontext():
         yield

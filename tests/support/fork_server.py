@@ -42,6 +42,7 @@ DESCRIPTORS_MAX = 8
 READ_AT_START = ("PYTHON", "LD_", "LC_", "LANG", "TZ")  # variables that the interpreter reads only at startup
 
 prctl = ctypes.CDLL(None).prctl
+subreaper_lock = Lock()  # one for both servers, because the setting belongs to the process
 
 
 class SpawnRequest(NamedTuple):
@@ -101,7 +102,7 @@ def forked_programs() -> Iterator[None]:
 @contextmanager
 def _forked(module: str) -> Iterator[None]:
     channel, far_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    wrapper, settings, lock = dying_with_this_process([]), _start_settings(dict(os.environ)), Lock()
+    wrapper, settings = dying_with_this_process([]), _start_settings(dict(os.environ))
 
     def start(request: SpawnRequest, descriptors: list[int]) -> int | None:
         command = request.command[len(wrapper) :] if request.command[: len(wrapper)] == wrapper else request.command
@@ -114,7 +115,7 @@ def _forked(module: str) -> Iterator[None]:
         if _start_settings(request.environment) != settings or any(map(os.isatty, descriptors)):
             return None
         answer, answering = socket.socketpair()  # one per request, so that it closes if the fork fails
-        with lock, answer:
+        with subreaper_lock, answer:
             prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # only temporarily: nothing here would reap other orphans
             try:
                 with answering:
@@ -205,7 +206,7 @@ def _keep_a_spare() -> None:
 
 
 def _run(arguments: list[str]) -> None:
-    """Do what Python does with these arguments."""
+    """Run what these arguments of Python name. Except for a file, the module `__main__` remains this one."""
     match arguments:
         case ["-m", module, *rest]:
             sys.argv[1:] = rest

@@ -17,7 +17,7 @@ from types import SimpleNamespace
 
 import pytest
 from app_examples.domain import CODEC, LOG, logged, record, until
-from app_examples.served import Server
+from app_examples.uvicorn_server import Server
 from long_runs import scaled
 
 import rewind

@@ -81,6 +81,7 @@ def test_the_image_is_small_has_certificates_but_no_tools_and_is_not_root(image:
         container = container_of(image, site, "n1", {})
 
         assert container.shell("id -u") == "10001\n"
+        # The other tests rely on this: Compose and the manifests drop all capabilities too.
         assert re.search(r"^CapEff:\s0+$", container.run("cat", "/proc/self/status"), re.MULTILINE)
         assert container.shell("which gcc pip || true", "find /opt/rewind -writable") == ""
         assert int(container.run("python", "-c", COUNT_AUTHORITIES)) > 0

@@ -100,9 +100,9 @@ def installed(buildah: Buildah, debian: Path) -> Path:
 
 def machine(site: Site, host: str, installed: Path, folder: Path) -> Container:
     """Return a copy of the installed machine. All share root's home, in place of copying files, and a backup disk."""
-    for name in (host, "home", "backups"):
+    for name, mode in {host: 0o755, "home": 0o700, "backups": 0o755}.items():
         (folder / name).mkdir(exist_ok=True)
-        (folder / name).chmod(0o755)
+        (folder / name).chmod(mode)
     run("cp", "--archive", *(each for each in installed.iterdir() if each.name not in SHARED), folder / host)
     volumes = [CLONE, f"{folder}/home:/root", f"{folder}/backups:{BACKUPS}"]
     volumes += [f"{installed / name}:/{name}:ro" for name in SHARED]

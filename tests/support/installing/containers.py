@@ -42,7 +42,7 @@ class Container:
 
     def get(self, url: str) -> str:
         """Return what HTTP answers at an IP address, asked from here. It must be a success."""
-        return run(*self.on_network, "curl", "--silent", "--show-error", "--fail", "--noproxy", "*", url)
+        return run(*self.on_network, "curl", "--silent", "--show-error", "--fail", "--location", "--noproxy", "*", url)
 
     def wait_for(self, words: str, command: str) -> None:
         """Run a command until it prints some words."""

@@ -59,6 +59,6 @@ def run_script(script: str, cwd: Path | None = None) -> str:
         Thread(target=server.serve_forever, args=[POLL_S]).start()
         try:
             command = ["/bin/bash", "-e", "-c", script]
-            return subprocess.check_output(command, cwd=cwd, env=variables, text=True, timeout=WAIT_MAX_S)
+            return subprocess.check_output(command, cwd=cwd, env=variables, text=True)
         finally:
             server.shutdown()

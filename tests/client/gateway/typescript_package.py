@@ -180,11 +180,11 @@ def test_the_guide_compiles_and_prints_what_it_shows(shop, cluster, start_gatewa
     assert [(command, run(shop, command)) for command, _ in steps] == steps
     with rewind.connect(cluster.servers, timeout=60) as store:
         store.append("order-1", rewind.NewEvent("Withdrawn", b"{}", metadata={"ip": "x"}))
-        assert "unknown type Withdrawn" in run(shop, "npx tsx buy.ts order-1 Bob 500")
+        assert "unknown type Withdrawn" in run(shop, "node --import tsx buy.ts order-1 Bob 500")
         for field, is_kept in (("$metadata.ip", True), ("buyer", False)):
             store.erase_fields("order-1", rewind.ALL, [field])
-            assert ("Ada" in run(shop, "npx tsx report.ts")) == is_kept
-    assert run(shop, "npx tsx readme.ts") == "1 Placed { book: 'Momo' }\n"
+            assert ("Ada" in run(shop, "node --import tsx report.ts")) == is_kept
+    assert run(shop, "node --import tsx readme.ts") == "1 Placed { book: 'Momo' }\n"
 
 
 def test_each_language_recognises_the_command_ids_of_the_other(shop, cluster, start_gateway):

@@ -9,7 +9,7 @@ from datetime import timedelta
 from urllib.parse import urlencode
 
 import pytest
-from playwright.sync_api import Browser, Page, expect, sync_playwright
+from playwright.sync_api import BrowserContext, Page, expect, sync_playwright
 
 import rewind
 from rewind import NewEvent
@@ -48,13 +48,19 @@ def nodes(tmp_path_factory) -> Iterator[LocalCluster]:
 
 
 @pytest.fixture(scope="module")
-def browser(nodes) -> Iterator[Browser]:  # noqa: ARG001 - first: the blocking client will not run in Playwright's loop
+def window(nodes) -> Iterator[BrowserContext]:
+    """Return one window for all tests, because a new one takes seconds. The dashboard stores nothing in the browser."""
     with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=shutil.which("chromium"))
+        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--disable-gpu"])
+        context = browser.new_context(
+            base_url=f"http://{nodes.nodes[0].http_address}/rewind", timezone_id="Asia/Kolkata"
+        )
+        context.new_page()  # The window would close with its last tab.
+        yield context
 
 
 @pytest.fixture
-def page(browser, nodes) -> Iterator[Page]:
+def page(window, nodes) -> Iterator[Page]:
     """Return the dashboard below a path; it must ask for nothing beside that, and break no rule of its own."""
     root, faults = f"http://{nodes.nodes[0].http_address}/", []
 
@@ -65,7 +71,7 @@ def page(browser, nodes) -> Iterator[Page]:
             faults.append(route.request.url)
             route.abort()
 
-    with browser.new_page(base_url=f"{root}rewind", timezone_id="Asia/Kolkata") as page:
+    with window.new_page() as page:
         page.route("**/*", proxy)
         page.on("pageerror", lambda error: faults.append(str(error)))
         page.on("console", lambda line: "Content Security" in line.text and faults.append(line.text))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
-OLD_VERSION, OLD_RELEASE = "0.7.0", "a677a88d8905ef3a7cb678a61158efedc38ff015"
+OLD_VERSION, OLD_RELEASE = "0.8.0", "ce23a23d944cac1b2ffb9ae92ecf71d64950d002"
 
 
 def _lines(text: str) -> list[str]:

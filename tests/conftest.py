@@ -38,6 +38,7 @@ settings.load_profile("rewind")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--fork-programs", action="store_true", help="start programs from fork servers, as -n does")
+    parser.addoption("--all-cases", action="store_true", help="count all cases of the quick tier's files as quick")
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -2,6 +2,7 @@
 
 The quick tier runs the first case of every test, and leaves the other parameters to the slow tier. `SHARES` has the
 exceptions. A test may also carry `slow` or `root` itself. The quick tier needs neither root nor a compiler.
+With `--all-cases`, a file that has any quick test has all its tests in the quick tier, except those marked by hand.
 """
 
 from enum import Enum, auto
@@ -77,7 +78,10 @@ def tier_of(test: pytest.Function) -> str:
     if test.get_closest_marker("slow"):
         return "slow"
     default = Share.NOTHING if test.get_closest_marker("processes") else Share.FIRST_CASES
-    return "quick" if _is_in(share_of(test.path) or default, test) else "slow"
+    share = share_of(test.path) or default
+    if share is not Share.NOTHING and test.config.getoption("all_cases"):
+        return "quick"
+    return "quick" if _is_in(share, test) else "slow"
 
 
 def _is_in(share: Share, test: pytest.Function) -> bool:

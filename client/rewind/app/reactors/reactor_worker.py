@@ -31,8 +31,10 @@ from rewind.errors import (
     DeadlineExceeded,
     InvalidArgument,
     OutcomeUnknown,
+    Overloaded,
     ProtocolError,
     RewindError,
+    StorageFull,
 )
 from rewind.events import Event
 from rewind_cluster.protocol.group_messages import Wanted
@@ -40,8 +42,8 @@ from rewind_cluster.protocol.group_messages import Wanted
 BATCH_EVENTS = 128  # four rounds of the runtime's concurrent commands, well within the wait of a rebalancing
 POLL_S = 0.1  # the longest delay in noticing `stop`
 CATCH_UP_POLL_S = 0.02  # a fifth of the time in which acknowledgements reach the cluster
-OUTAGE_PAUSE_S = 1.0  # Each try has already waited for its timeout.
-REPORT_S = 30.0  # how often to log that the events of a type wait for another version
+OUTAGE_PAUSE_S = 1.0  # the delay in noticing that an outage has ended, or that a context's limit was raised
+REPORT_S = 30.0  # how often to log that events wait for another version, or for a context's limit
 CLAIM_WAIT_S = 5.0  # A healthy cluster answers a new group's claims within milliseconds.
 
 
@@ -64,6 +66,11 @@ def reaction_key(name: str, cause: Event, target: str) -> bytes | None:
 
 def _is_outage(error: Exception) -> bool:
     return isinstance(error, OutcomeUnknown) or (isinstance(error, RewindError) and error.retriable)
+
+
+def _is_at_limit(error: Exception | None) -> bool:
+    """Return whether a context's limit has refused a command. Unlike an outage, that has not waited for a timeout."""
+    return isinstance(error, StorageFull | Overloaded) and error.limit is not None
 
 
 class ReactorWorker:
@@ -94,7 +101,8 @@ class ReactorWorker:
         self._membership = membership
         self._skip_unknown = check_flag("skip_unknown", skip_unknown)
         self._types = DeclaredTypes(self._runtime, self.name, codec)
-        self._report_s: dict[str, float] = {}  # by type, when to log again that its events wait
+        self._report_s: dict[str, float] = {}  # when to log again that events wait: by their type, or "" for a limit
+        self._batch_events = BATCH_EVENTS
         self._group: Any = None
         self._failures: dict[tuple[int, str], Exception] = {}  # of the events that wait for a retry, by their streams
 
@@ -222,17 +230,22 @@ class ReactorWorker:
             await resolve(group.close())
 
     async def _work(self) -> None:
-        if deliveries := await resolve(self._group.poll(BATCH_EVENTS, POLL_S)):
+        if deliveries := await resolve(self._group.poll(self._batch_events, POLL_S)):
             settle = partial(self._settle, await self._types.obstacles(each.event for each in deliveries))
-            for delivery, error in zip(deliveries, await self._runtime.map(settle, deliveries), strict=True):
+            errors = await self._runtime.map(settle, deliveries)
+            for delivery, error in zip(deliveries, errors, strict=True):
                 source = delivery.event.partition, delivery.event.stream
                 self._failures.pop(source, None)
                 if error:
                     self._failures[source] = error
+            # At a limit, one event after each pause shows when there is room. Batches then grow with each success.
+            self._batch_events = 1 if any(map(_is_at_limit, errors)) else min(2 * self._batch_events, BATCH_EVENTS)
         if self._failures:
             own = self._group.partitions
             self._failures = {source: error for source, error in self._failures.items() if source[0] in own}
         self.error = next(reversed(self._failures.values()), None)
+        if deliveries and self._batch_events == 1:
+            await self._runtime.sleep(OUTAGE_PAUSE_S)
 
     async def _settle(self, obstacles: Mapping[Event, Exception], delivery: Any) -> Exception | None:
         """React to an event and settle it. Return the error for which it will come again."""
@@ -270,11 +283,12 @@ class ReactorWorker:
 
     def _fail(self, delivery: Any, error: Exception) -> Exception | None:
         event = delivery.event
-        if isinstance(error, OtherVersionsEvent):
+        if isinstance(error, OtherVersionsEvent) or _is_at_limit(error):
             postpone(delivery, pause_s := OUTAGE_PAUSE_S)
-            if now_s() < self._report_s.get(event.type, 0):
+            subject = "" if _is_at_limit(error) else event.type
+            if now_s() < self._report_s.get(subject, 0):
                 return error
-            self._report_s[event.type] = now_s() + REPORT_S
+            self._report_s[subject] = now_s() + REPORT_S
         elif _is_outage(error):
             postpone(delivery, pause_s := OUTAGE_PAUSE_S)
         elif delivery.attempt < self._membership.max_attempts:

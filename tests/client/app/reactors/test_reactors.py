@@ -265,6 +265,39 @@ def test_an_outage_uses_up_no_attempt(store, running, monkeypatch, failure):
     assert (target(store), store.group_status("r").parked) == ([1], 0)
 
 
+def test_in_a_full_context_it_tries_one_event_after_each_pause_and_logs_the_reason_once(
+    store, running, monkeypatch, caplog
+):
+    send, batches, pauses, is_full = stream_commands._Command._send, [0], [], True
+
+    async def refusing(*arguments):
+        if not is_full:
+            return await send(*arguments)
+        batches[-1] += 1
+        error = rewind.StorageFull("the context is full")
+        error.limit = "max_bytes"
+        raise error
+
+    async def pause(seconds):
+        pauses.append(seconds)
+        batches.append(0)
+
+    monkeypatch.setattr(stream_commands._Command, "_send", refusing)
+    for n in range(20):
+        append(store, f"source-{n}", n)
+
+    with running(max_attempts=1) as reactor:
+        monkeypatch.setattr(reactor._runner._runtime, "sleep", pause)
+        until(lambda: len(batches) > 5)
+        assert isinstance(reactor.error, rewind.StorageFull)
+        is_full = False
+        settle(store)
+
+    assert (batches[1:5], set(pauses)) == ([1] * 4, {reactor_worker.OUTAGE_PAUSE_S})
+    assert caplog.text.count("the context is full") == 1
+    assert (sorted(target(store)), store.group_status("r").parked) == (list(range(20)), 0)
+
+
 def test_a_permanent_error_of_the_store_ends_it_and_parks_nothing(store, running):
     append(store, "source", 1)
 

@@ -15,7 +15,7 @@ class Stage(StrEnum):
     """The step for which a partition's deleted data waits. If several apply, the first is reported."""
 
     DOWN = "down"  # A node that may have the data does not report.
-    NO_SPACE = "no-space"  # A node has no room to defragment.
+    NO_SPACE = "no-space"  # A node has no room to compact a log, or to defragment.
     FAILED = "failed"  # A node cannot defragment for another reason, which its warning names.
     MOVE = "move"  # The partition's replicas are moving.
     COMPACTION = "compaction"
@@ -58,7 +58,7 @@ class DeletionsReport(Struct, array_like=True, frozen=True):
     """The part of a node's status that concerns deletions.
 
     `files` covers only the partitions for which some leader has sent a `WaitingReport`.
-    `lacks_room`: the node's last attempt to defragment has failed for lack of disk space.
+    `lacks_room`: a compaction waits for disk space, or the node's last attempt to defragment has failed for lack of it.
     `has_failed`: it cannot defragment for another reason that needs an operator.
     """
 

@@ -6,6 +6,9 @@ called slices.
 
 The throttle decides when a slice may run. But a compaction that falls behind the growth of its log runs regardless.
 Otherwise a context with retention could fill the disk under steady load.
+
+A compaction that has postponed entries for lack of disk space is repeated when the reserve is free again, or under the
+next snapshot, whose deletions may free space. One that has paused tries again at each poll.
 """
 
 from dataclasses import dataclass
@@ -43,14 +46,26 @@ class Compactor:
     def __init__(self, state: State) -> None:
         self._state = state
         self._running: dict[int, _Running] = {}  # The key is the partition. They take turns, in this order.
+        self._paused: dict[int, _Running] = {}
+        self._postponed: dict[int, _Running] = {}  # These have ended, and must be repeated.
 
     @property
     def has_work(self) -> bool:
-        """Whether a compaction is in progress."""
+        """Whether a compaction is in progress, and not paused."""
         return bool(self._running)
+
+    @property
+    def lacks_room(self) -> bool:
+        """Whether a compaction cannot be completed before there is more disk space."""
+        return bool(self._postponed) or any(
+            each.compaction.is_paused for each in (self._running | self._paused).values()
+        )
 
     def poll(self) -> None:
         """Request the snapshots and start the compactions that are due."""
+        self._running |= self._paused
+        self._paused = {}
+        self._postponed = {number: each for number, each in self._postponed.items() if self._must_wait(each)}
         for replica in self._state.replicas.values():
             if isinstance(replica, DataPartition) and replica.index.snapshots.row.last_deletion:
                 # Merges of the stream index may drop the rows of events that have left the log.
@@ -60,10 +75,19 @@ class Compactor:
                 replica.request_checkpoint()
                 if (
                     replica.partition not in self._running
+                    and replica.partition not in self._postponed
                     and replica.damage is None
                     and is_due(replica.index, replica.compacted)
                 ):
                     self._start(replica)
+
+    def _must_wait(self, postponed: _Running) -> bool:
+        replica = postponed.replica
+        return (
+            self._state.store.space.is_breached
+            and self._state.replicas.get(replica.partition) is replica
+            and replica.index.snapshots.checkpointed.last == postponed.compaction.horizon
+        )
 
     def _start(self, replica: DataPartition) -> None:
         self._state.store.raise_format(LEVEL_5_RECORDS)  # Older versions must refuse compacted logs.
@@ -95,8 +119,10 @@ class Compactor:
             replica.index.snapshots.failure = compaction.horizon, str(error)
             return
         replica.freed_bytes += compaction.freed_bytes - freed_bytes
-        if is_finished:
+        if not is_finished:
+            (self._paused if compaction.is_paused else self._running)[replica.partition] = running
+        elif compaction.has_postponed:
+            self._postponed[replica.partition] = running
+        else:
             replica.index.snapshots.failure = None
             replica.set_compacted(compaction.horizon)
-        else:
-            self._running[replica.partition] = running

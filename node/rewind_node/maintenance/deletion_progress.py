@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from rewind_cluster.clock import microseconds
 from rewind_cluster.deletion.progress import DeletionsReport, FilesReport, Stage, WaitingReport
+from rewind_node.maintenance.compactor import Compactor
 from rewind_node.maintenance.defragmenter import Defragmenter
 from rewind_node.partition.applied.pending_deletions import Gone, pack_gone
 from rewind_node.partition.data_partition import DataPartition
@@ -63,21 +64,23 @@ def _reports(state: State) -> dict[str, DeletionsReport]:
 class DeletionProgress:
     """The periodic work for deletions: this node's report, its defragmentations, and logging `GONE` as a leader."""
 
-    def __init__(self, state: State, defragmenter: Defragmenter) -> None:
+    def __init__(self, state: State, compactor: Compactor, defragmenter: Defragmenter) -> None:
         self._state = state
+        self._compactor = compactor
         self._defragmenter = defragmenter
         self._logged: dict[int, tuple[int, int]] = {}  # By partition: term and snapshot of the last `GONE` proposed.
 
-    def work(self, *, is_compacting: bool) -> None:
+    def work(self) -> None:
         """Update `state.deletions`, and act on the reports. Call it once before each periodic report."""
         state = self._state
         waiting = all_waiting(state)
         files = self._defragmenter.files_reports([row.partition for row in waiting]) if waiting else ()
-        self._defragmenter.poll(files, is_compacting=is_compacting)
+        self._defragmenter.poll(files, is_compacting=self._compactor.has_work)
         # A map that is replayed after a restart may name an older placement than this node has acted on.
         files = files if files and is_map_current(state) else ()
         # The report is set twice, because `_lead` must see this node's new `files` before it can say what waits.
-        state.deletions = DeletionsReport((), files, self._defragmenter.lacks_room, bool(self._defragmenter.failure))
+        lacks_room = self._compactor.lacks_room or self._defragmenter.lacks_room
+        state.deletions = DeletionsReport((), files, lacks_room, bool(self._defragmenter.failure))
         reports = _reports(state)
         by_partition: defaultdict[int, dict[str, FilesReport]] = defaultdict(dict)
         for node, report in reports.items():
@@ -122,7 +125,7 @@ class DeletionProgress:
             if node not in reports:
                 obstacles[Stage.DOWN].append(node)
             elif row is None or (wanted and (row.replica != wanted or row.compacted <= gone_snapshot)):
-                obstacles[Stage.COMPACTION].append(node)
+                obstacles[Stage.NO_SPACE if reports[node].lacks_room else Stage.COMPACTION].append(node)
             elif row.placement != placement.index or row.replica != wanted:
                 obstacles[Stage.MOVE].append(node)
             elif row.defragged <= gone_snapshot if wanted else not row.is_clean:

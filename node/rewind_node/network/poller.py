@@ -23,6 +23,7 @@ class Poller:
     """The sockets that a node polls. All operations on them must go through here, or a signal can be missed."""
 
     def __init__(self) -> None:
+        self.drain_bytes_max = 1 << 62  # Like `DRAIN_MESSAGES_MAX`. It counts only in steps of `COPIED_BYTES`.
         # Windows has no `poll`. ZeroMQ's poller has the same methods, and takes descriptors too.
         self._poll: Any = select.poll() if hasattr(select, "poll") else zmq.Poller()
         self._sockets: dict[int, zmq.Socket[bytes]] = {}  # The sockets by descriptor.
@@ -68,12 +69,13 @@ class Poller:
         if is_empty:
             self._to_recheck.discard(socket)
             return messages
-        return chain(messages, self._further_messages(socket, properties, DRAIN_MESSAGES_MAX - len(messages)))
+        return chain(messages, self._further_messages(socket, properties, messages))
 
     def _further_messages(
-        self, socket: "zmq.Socket[bytes]", properties: tuple[bytes, ...], left: int
+        self, socket: "zmq.Socket[bytes]", properties: tuple[bytes, ...], messages: list[Frames]
     ) -> Iterator[Frames]:
-        while left:
+        left, left_bytes = DRAIN_MESSAGES_MAX - len(messages), self.drain_bytes_max
+        while left and (left_bytes := left_bytes - sum(map(len, chain.from_iterable(messages)))) > 0:
             messages, is_empty = receive_messages(socket, left, COPIED_BYTES, properties)
             left = 0 if is_empty else left - len(messages)
             if is_empty:

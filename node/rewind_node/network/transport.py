@@ -100,6 +100,10 @@ class Transport:
         """Allow or block new client connections. Connected clients are still served."""
         admit(int(self._clients.get(zmq.USE_FD)), admitted=admitted)
 
+    def limit_input(self, size: int) -> None:
+        """Stop reading a socket in a turn after about so many bytes. The other messages wait for the next turn."""
+        self._poller.drain_bytes_max = size
+
     # The steps of one loop iteration.
 
     def poll(self, timeout_us: int) -> set[object]:

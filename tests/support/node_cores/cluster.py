@@ -384,6 +384,7 @@ class TestClient:
         self.requests = 0
         self.caller = ANONYMOUS
         self.file: bytes | None = None
+        self.level = 0  # Nodes send the rows of deleted events only to a client that knows them.
         self.sessions: dict[int, int] = {}
         self.sequences: dict[int, int] = {}
         self._connections: dict[str, int] = {}
@@ -410,7 +411,7 @@ class TestClient:
 
     def hello(self, host: Host, cluster_id: str = "") -> Welcome:
         """Shake hands."""
-        self.send(host, Hello([1], cluster_id, self.name, 0, {}, self.file, self.name))
+        self.send(host, Hello([1], cluster_id, self.name, 0, {}, self.file, self.name, self.level))
         message, _ = self.await_message(lambda m: isinstance(m, Welcome), host)
         assert isinstance(message, Welcome)
         return message

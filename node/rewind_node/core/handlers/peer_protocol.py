@@ -510,9 +510,22 @@ class PeerProtocol:
         if message.full != (sender in state.peers.full) and self._is_in_map(sender):
             (state.peers.full.add if message.full else state.peers.full.discard)(sender)
         if not isinstance(message, InlineRaftBatch):
-            self._step(sender, map(unpack_envelope, message.envelopes, repeat(frames)))
+            self._step(sender, filter(self._take_room, map(unpack_envelope, message.envelopes, repeat(frames))))
         elif others := self._steady.step(sender, message.envelopes):
             self._step(sender, map(unpack_inline, others))
+
+    def _take_room(self, envelope: Envelope) -> bool:
+        """Count a message's entries as stored, or return False if they do not fit. Their leader sends them again.
+
+        One batch can hold a whole window of each partition, which may be more than is left of the reserve.
+        """
+        store, message = self._state.store, envelope.message
+        if type(message) is not Append or self._state.storage_exhausted:  # Raft itself refuses the entries then.
+            return True
+        size = sum([len(entry.data) for entry in message.entries])
+        if has_room := 2 * size <= store.space.free_bytes:  # Pages can be half empty.
+            store.space = store.space.without(2 * size)
+        return has_room
 
     def release_batches(self) -> None:
         """Handle the Raft batches that have arrived while this node waited for its witnesses, once that is over."""

@@ -111,6 +111,7 @@ class Appender:
         self.has_proposals = False  # whether there is anything for `close_turn` to propose
         self.conflicts = Conflicts()
         self._raft = replica.raft
+        self._store = replica.store
         self._index = index
         self._cache = index.engine.cache  # A send epoch is the owner of its validations.
         self._known_heads = index.positions.known_heads
@@ -164,7 +165,7 @@ class Appender:
         context = self._map.contexts.get(batch.context)
         session = self._uncommitted.session(batch.session)
         # Ask again with the disk reserve allowed if the batch has only deletions, which must work on a full disk.
-        if blocker is not None and (blocker := self.blocker(may_use_reserve=all(run.deletion for run in runs))):
+        if blocker is not None and (blocker := self.blocker(may_use_reserve=self._may_use_reserve(runs))):
             self.refuse(send_epoch, runs, *blocker)
         elif (context is None or self._watermarks) and self._is_deleted(batch.context):
             self._outbox.refuse(send_epoch, runs, DELETED, DELETED)
@@ -244,6 +245,9 @@ class Appender:
         if (self._raft.storage_full or self._raft.quorum_full()) if may_use_reserve else not self._has_space():
             return Code.STORAGE_FULL, f"too little disk space for partition {self._partition}; free some and retry"
         return None
+
+    def _may_use_reserve(self, runs: Sequence[AppendRun]) -> bool:
+        return self._store.space.allows_tombstones and all(run.deletion for run in runs)
 
     def _is_overloaded(self) -> bool:
         uncommitted = self._uncommitted.tail_bytes

@@ -57,6 +57,7 @@ from rewind_node.partition.indexes.stream_cache import StreamCache
 from rewind_node.partition.indexes.stream_index import StreamIndex
 from rewind_node.partition.indexes.tag_index import TagIndex
 from rewind_node.storage.base.layout import SnapshotRow
+from rewind_node.storage.index.segment_tree import STORED_ROW_BYTES
 from rewind_node.storage.index.stream_blocks import ROW
 from rewind_node.storage.log.store import GroupRow, MarkRow, PositionRow, SessionRun, Store
 
@@ -153,6 +154,7 @@ class EventIndex:
     ) -> None:
         self.partition = partition
         self.cache = cache or StreamCache(bytes_max=0)
+        self.lacks_room = False  # whether the checkpoint in progress waits for disk space
         self._rows_due = max(CHECKPOINT_ROWS_MIN, CHECKPOINT_ROWS // partitions)
         self.applied = applied
         self.checkpointed = applied
@@ -185,8 +187,8 @@ class EventIndex:
     def may_apply(self, entry: Entry) -> bool:
         """Return whether `apply` can run without waiting for the disk. If not, its pages are requested.
 
-        A checkpoint that waits for the disk can fall behind. Applying then pauses, because the rows in memory would
-        otherwise grow without limit.
+        A checkpoint that waits for the disk, or for room on it, can fall behind. Applying then pauses, because the rows
+        in memory would otherwise grow without limit.
         """
         if self.streams.has_waited and self.streams.row_count >= 2 * self._rows_due:
             return False
@@ -443,10 +445,17 @@ class EventIndex:
         added, streams.added = streams.added, 0
         if self._checkpoint is not None:
             # Writing twice as many rows as were added finishes this checkpoint before the next one is due.
-            self.write_checkpoint(max(SLICE_ROWS, 2 * added))
+            if self.has_room_for(rows := max(SLICE_ROWS, 2 * added)):
+                self.write_checkpoint(rows)
             streams.segments.merge(MERGE_PACE * added)
         elif streams.segments.needs_merge:
             streams.segments.merge(max(SLICE_ROWS // 2, MERGE_PACE * added))
+
+    def has_room_for(self, rows: int) -> bool:
+        """Return whether the disk can take so many rows of a checkpoint, which otherwise waits."""
+        self.lacks_room = not self.engine.has_room(rows * STORED_ROW_BYTES)
+        self.streams.has_waited |= self.lacks_room
+        return not self.lacks_room
 
     def write_checkpoint(self, rows_max: int) -> bool:
         """Write a slice of the checkpoint; return whether it is complete and `checkpointed` has advanced."""

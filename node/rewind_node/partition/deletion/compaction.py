@@ -12,10 +12,15 @@ those entries, through the stream index for a deletion and the position rows for
 Each step leaves a valid log, and a pass can start over at any time, because it never removes a deletion that it may
 still need. A deletion's record stays as long as its tombstone event. A later deletion that removes the tombstone covers
 all that the earlier one did. A gap keeps the watermarks of the entries that it replaces.
+
+An entry can grow, because a compacted one has 32 bytes more. While the disk is short of space, such a rewrite is
+*postponed*: the pass goes on with those that free space, and must be repeated. A pass *pauses* while the disk has no
+room even for the copies of the pages that it changes.
 """
 
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import islice, takewhile
 from typing import NamedTuple, TypeVar
 
@@ -36,7 +41,11 @@ from rewind_node.partition.deletion.entry_compaction import (
     watermarks_of,
 )
 from rewind_node.partition.indexes.position_index import ROW_POSITIONS_MAX
+from rewind_node.storage.base.layout import COMPACT_ROWS
 from rewind_node.storage.base.page_cache import WAITING
+from rewind_node.storage.base.tables import Pair, TableRange
+from rewind_node.storage.log.log_pieces import compressed_size, has_compressed_rows
+from rewind_node.storage.log.repacking import RepackingPlanner
 from rewind_node.storage.log.store import PositionRow, Store, StreamRow
 
 SLICE_BYTES = 256 * 1024  # A slice costs about this much. It takes a few milliseconds, and is one commit.
@@ -45,17 +54,27 @@ READ_COST_PER_BYTE = 8  # A slice's byte takes as long as this many of those in 
 ROWS_AT_ONCE = 128  # Index rows are read in batches, because no iterator may outlive a write.
 DELETIONS_MAX = 16_384  # This many are collected before they are carried out: a few MB.
 TARGETS_MAX = 65_536  # The indexes of this many entries are collected, so that most entries are rewritten only once.
-NEARBY_ENTRIES = 16  # Entries this close are rewritten together with those between them, which keeps pages full.
+NEARBY_ENTRIES = 16  # Entries this close are read together with those between them, which is faster than one by one.
 
 CompactionSteps = Iterator[int]  # Each step yields its cost in bytes. Other code runs between two of them.
 T = TypeVar("T")
 
 
-class _Rewrite(NamedTuple):
-    """Consecutive entries `before` and `after` compaction. Those in `emptied` have lost all their events."""
+class _Replacement(NamedTuple):
+    """An entry after compaction, and the consecutive ones that it replaces. An unchanged entry is the same object."""
 
-    before: list[Entry]
-    after: list[Entry]
+    entry: Entry
+    originals: list[Entry]
+
+    @property
+    def is_change(self) -> bool:
+        return self.entry is not self.originals[0]
+
+
+class _Rewrite(NamedTuple):
+    """The result of compacting consecutive entries. Those in `emptied` have lost all their events."""
+
+    replacements: list[_Replacement]
     emptied: list[Entry]
 
 
@@ -78,7 +97,8 @@ class Compaction:
     """One pass, which must be due.
 
     The caller must have evicted the entries up to `horizon` from the log's cache. `work` raises `DamagedError` on
-    corruption and `CompactionError` if the self-check fails; either ends the pass.
+    corruption and `CompactionError` if the self-check fails; either ends the pass. A pass that `has_postponed` anything
+    has not compacted the log up to `horizon`.
     """
 
     def __init__(self, store: Store, index: EventIndex, compacted: int) -> None:
@@ -86,7 +106,10 @@ class Compaction:
         self.horizon = snapshot.last
         self.read_bytes = 0
         self.freed_bytes = 0
+        self.has_postponed = False
+        self.is_paused = False  # The last slice has found no room on the disk.
         self._store = store
+        self._repacking = RepackingPlanner(store, index.partition)
         self._index = index
         self._partition = index.partition
         self._last = snapshot.first - 1  # No entry after this one is touched.
@@ -114,6 +137,13 @@ class Compaction:
             yield ENTRY_COST_BYTES
         return result
 
+    def _when_room(self, size: int) -> CompactionSteps:
+        """End each slice until the disk can take so many bytes of changed pages."""
+        while not self._store.engine.make_room(size):
+            self.is_paused = True
+            yield SLICE_BYTES
+        self.is_paused = False
+
     # The walk.
 
     def _walk(self, compacted: int) -> CompactionSteps:
@@ -126,6 +156,8 @@ class Compaction:
             first = entries[-1].index + 1
             if self._deletion_count >= DELETIONS_MAX or first > self._last:
                 yield from self._carry_out()
+        for due in self._repacking.take_due(is_finished=True):
+            yield from self._repack(due)
 
     def _first_of_snapshot(self, last: int) -> int:
         """Return where an earlier snapshot begins, or the gap that has replaced it."""
@@ -258,17 +290,19 @@ class Compaction:
                 for key, reduced, cost in reduce_events(entry, self._deletions[entry.context]):
                     self._reductions[key] = reduced
                     yield cost // READ_COST_PER_BYTE
-        before, after, emptied = yield from self._when_cached(self._plan, entries)
+        replacements, emptied = yield from self._when_cached(self._plan, entries)
         self._reductions.clear()
-        # An entry that needed no change is still the same object. Only the stretch with changes is written.
-        unchanged = set(map(id, before))
-        if changed := [number for number, entry in enumerate(after) if id(entry) not in unchanged]:
-            self._store.rewrite_entries(self._partition, after[changed[0] : changed[-1] + 1])
+        if changes := [each for each in replacements if each.is_change]:
+            before, after = [old for each in changes for old in each.originals], [each.entry for each in changes]
+            yield from self._when_room(_size(after) + len(after) * self._store.engine.page_value_bytes)
+            self._repacking.rewrite(before, after)
             self._index.sizes.rewritten(before, after)
-            self.freed_bytes += sum(len(entry.data) for entry in before) - sum(len(entry.data) for entry in after)
+            self.freed_bytes += _size(before) - _size(after)
         for entry in emptied:
             self._merge_positions(entry)
         yield sum(len(entry.data) + ENTRY_COST_BYTES for entry in entries)
+        for due in self._repacking.take_due():
+            yield from self._repack(due)
 
     def _plan(self, entries: list[Entry]) -> _Rewrite:
         """Return the checked result of compacting consecutive entries, and write nothing."""
@@ -278,13 +312,35 @@ class Compaction:
         is_dead = [
             self._is_expired(entry) or (not entry.event_count and entry.kind is not MEMBERSHIP) for entry in thinned
         ]
-        after = merge_gaps(thinned, is_dead, self.horizon)
-        self._check(before, after)
+        replacements = list(_replacements(before, merge_gaps(thinned, is_dead, self.horizon)))
+        self._check(replacements)
+        if not self._store.space.allows_growth():
+            replacements = list(self._without_growth(replacements))
         emptied = [old for old, new in zip(before, thinned, strict=True) if old.event_count and new.is_gap]
         # This prefetches for `_merge_positions`. A context's rows are adjacent, so one entry of each is enough.
         for entry in {entry.context: entry for entry in emptied}.values():
             self._mergeable_rows(entry)
-        return _Rewrite(before, after, emptied)
+        return _Rewrite(replacements, emptied)
+
+    def _without_growth(self, replacements: list[_Replacement]) -> Iterator[_Replacement]:
+        """Yield replacements, and leave those entries as they are that would take more room."""
+        for replacement in replacements:
+            if replacement.is_change and self._grows(*replacement):
+                self.has_postponed = True
+                yield from (_Replacement(old, [old]) for old in replacement.originals)
+            else:
+                yield replacement
+
+    def _grows(self, entry: Entry, originals: list[Entry]) -> bool:
+        # A gap for events is never postponed, because their rows of positions go with them. It is smaller anyway.
+        if entry.is_gap:
+            return not any(old.event_count for old in originals) and len(entry.data) > _size(originals)
+        store, (original,) = self._store, originals
+        if store.format >= COMPACT_ROWS and has_compressed_rows(
+            store.engine, self._partition, entry.index, entry.index
+        ):
+            return compressed_size(store.engine, entry.data) > compressed_size(store.engine, original.data)
+        return len(entry.data) > len(original.data)
 
     def _is_expired(self, entry: Entry) -> bool:
         watermark = self._watermarks.get(entry.context)
@@ -318,6 +374,31 @@ class Compaction:
                 rows.append(row)
         return rows
 
+    # Repacking.
+
+    def _repack(self, due: TableRange) -> CompactionSteps:
+        """Move a range's rows into full pages. Corrupt ones are left to the scrub, and may be another log's."""
+        table, start, stop = due
+        with suppress(DamagedError):
+            while True:
+                yield from self._when_room(2 * SLICE_BYTES)
+                rows, is_last = yield from self._when_cached(self._stored_rows, table, start, stop)
+                last_page = self._store.engine.repack(table, rows) if rows else stop
+                yield SLICE_BYTES
+                if is_last:
+                    return
+                start = last_page if last_page > rows[0][0] else rows[-1][0]  # The next slice fills that page up.
+
+    def _stored_rows(self, table: str, start: bytes, stop: bytes) -> tuple[list[Pair], bool]:
+        """Return a slice of the rows in a range as they are stored, at least two, and whether they are the last."""
+        rows, left_bytes = list[Pair](), SLICE_BYTES
+        for row in self._store.engine.scan(table, start, stop, stored=True):
+            if left_bytes <= 0 and len(rows) > 1:
+                return rows, False
+            rows.append(row)
+            left_bytes -= len(row[1])
+        return rows, True
+
     # Reading the log.
 
     def _entry(self, index: int) -> Entry:
@@ -344,13 +425,9 @@ class Compaction:
 
     # The self-check.
 
-    def _check(self, before: Sequence[Entry], after: Sequence[Entry]) -> None:
+    def _check(self, replacements: list[_Replacement]) -> None:
         """Raise `CompactionError` unless new entries continue the chain and lack only what readers no longer get."""
-        originals = iter(before)
-        for entry in after:
-            replaced = [next(originals)]
-            while replaced[-1].index < entry.index:
-                replaced.append(next(originals))
+        for entry, replaced in replacements:
             if entry is replaced[0]:
                 continue
             first, last = replaced[0], replaced[-1]
@@ -390,6 +467,19 @@ class Compaction:
         if reduced is None or deletions is None or entry.index > deletions.index:
             return None
         return reduced.content if reduced.fields.issubset(deletions.fields_of(version)) else None
+
+
+def _replacements(before: Sequence[Entry], after: Sequence[Entry]) -> Iterator[_Replacement]:
+    originals = iter(before)
+    for entry in after:
+        replaced = [next(originals)]
+        while replaced[-1].index < entry.index:
+            replaced.append(next(originals))
+        yield _Replacement(entry, replaced)
+
+
+def _size(entries: Iterable[Entry]) -> int:
+    return sum(len(entry.data) for entry in entries)
 
 
 def _stretches(indexes: Sequence[int]) -> list[tuple[int, int]]:

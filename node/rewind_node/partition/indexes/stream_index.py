@@ -29,7 +29,7 @@ from rewind_cluster.names import STREAM_BYTES_MAX
 from rewind_cluster.records import RecordBatch
 from rewind_node.partition.indexes.deletion_table import DeletionTable
 from rewind_node.storage.base.page_cache import WAITING, Lookup
-from rewind_node.storage.index.segment_tree import StreamSegments
+from rewind_node.storage.index.segment_tree import STORED_ROW_BYTES, StreamSegments
 from rewind_node.storage.index.segments import Prune, SegmentWriter
 from rewind_node.storage.index.stream_blocks import LOWEST_STREAM, ROW, Item, new_row, split_items
 from rewind_node.storage.log.store import Store, StreamRow
@@ -188,6 +188,11 @@ class StreamIndex:
         self._written: list[tuple[int, SegmentWriter]] = []
         self._names: dict[tuple[int, int], list[str]] = {}  # sorted stream names for listings, by context and table
         self._recent: dict[tuple[int, str], bytes] = {}  # see `keep_stored_rows`
+
+    @property
+    def unwritten_bytes(self) -> int:
+        """About how much disk space the rows in memory will take."""
+        return STORED_ROW_BYTES * (self.row_count + sum(count for _, count in self._unwritten))
 
     def close(self) -> None:
         """Abandon a checkpoint and a merge. Their reference cycles would keep the filters in memory for very long."""

@@ -38,6 +38,19 @@ class DiskSpace:
         """Whether free space is below the reserve, so that appends must be refused."""
         return self.free_bytes < self.reserve_bytes
 
+    def allows_growth(self, size: int = 0) -> bool:
+        """Return whether background work may add so many bytes, which must leave three quarters of the reserve."""
+        return self.free_bytes - size >= self.reserve_bytes * 3 // 4
+
+    @property
+    def allows_tombstones(self) -> bool:
+        """Whether clients may delete. They must leave room for the snapshot that compaction needs."""
+        return self.free_bytes >= self.reserve_bytes * 3 // 8
+
+    def without(self, size: int) -> "DiskSpace":
+        """Return the space that is left once so many bytes are written."""
+        return DiskSpace(max(0, self.free_bytes - size), self.reserve_bytes)
+
     @property
     def is_exhausted(self) -> bool:
         """Whether three quarters of the reserve are used, so that even a leader's entries are refused.
@@ -46,6 +59,9 @@ class DiskSpace:
         leader's first entry, and therefore reads.
         """
         return self.free_bytes < self.reserve_bytes // 4
+
+
+UNLIMITED = DiskSpace(1 << 62, 0)  # the space of a store that nobody measures
 
 
 class DiskReserve:

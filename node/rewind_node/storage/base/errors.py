@@ -18,6 +18,9 @@ import errno
 from pathlib import Path
 from typing import ClassVar
 
+from rewind_cluster.util.formatting import format_bytes
+from rewind_node.storage.base.disk_reserve import DISK_RESERVE_BYTES_MAX, DiskReserve
+
 FULL_CODES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})  # The error numbers that mean a full disk.
 RESTORE = (
     "put it back as it last was, or move the data directory away and start empty: an older copy has forgotten its votes"
@@ -78,7 +81,17 @@ class UnknownFormatError(StorageError):
 def disk_failure(error: OSError, path: Path) -> StorageFailedError:
     """Translate the error of a write to `path`: a full disk, or another failure."""
     if error.errno in FULL_CODES:
-        return StorageFullError(f"the disk of {path} is full: {error.strerror}; free some space and start again")
+        return disk_full(path, str(error.strerror))
     return StorageFailedError(
         f"storage in {path} failed: {error.strerror}; check the disk and the permissions, then start again"
     )
+
+
+def disk_full(path: Path, reason: str, pending_bytes: int = 0) -> StorageFullError:
+    """Return the error for a full disk, with the room in which the node starts and can delete."""
+    try:
+        reserve_bytes = DiskReserve(path).reserve_bytes()
+    except OSError:
+        reserve_bytes = DISK_RESERVE_BYTES_MAX
+    needed = format_bytes(reserve_bytes + pending_bytes)
+    return StorageFullError(f"the disk of {path} is full: {reason}; make {needed} free on it, and start again")

@@ -19,7 +19,7 @@ contract suite checks both.
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from itertools import chain, islice, starmap
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from rewind_node.storage.base.compression import Compression
 from rewind_node.storage.base.errors import AppendOrderError
@@ -32,6 +32,14 @@ Pair = tuple[bytes, bytes]  # A key and its value.
 KeyRange = tuple[bytes, bytes]  # The first key, and the key after the last.
 TableRange = tuple[str, bytes, bytes]  # A table, and a `KeyRange` in it.
 READ_AHEAD_ROWS = 2048  # With a page for each row, these are 8 MiB, which even a small page cache can hold.
+
+
+class PageUse(NamedTuple):
+    """The size of some rows as they are stored, their share of leaf pages, and the size of all their table's leaves."""
+
+    stored_bytes: int = 0
+    leaf_bytes: int = 0
+    table_leaf_bytes: int = 0
 
 
 class TablesReader(Protocol):
@@ -127,6 +135,21 @@ class Tables(TablesReader, Protocol):
 
     def replace_run(self, table: str, after: bytes, count: int, items: Sequence[Pair]) -> None:
         """Atomically replace the pairs that `run` returns with `items`. If a page is corrupt, nothing changes."""
+
+    def page_use(self, table: str, start: bytes, stop: bytes) -> PageUse:
+        """Return what the rows with `start <= key < stop` take of the pages."""
+
+    def repack(self, table: str, rows: Sequence[Pair]) -> bytes:
+        """Move consecutive stored rows into full pages, and return the first key of the last page.
+
+        No row changes. Raises `DamagedError`, and leaves the rows in place, if a corrupt key or page is in the way.
+        """
+
+    def has_room(self, size: int) -> bool:
+        """Return whether the disk can take so many bytes of changed pages, whatever is left of its reserve."""
+
+    def make_room(self, size: int) -> bool:
+        """Return `has_room`, after committing if that makes freed pages reusable."""
 
     def atomically(self) -> AbstractContextManager[None]:
         """Return a block whose writes are all undone if it raises `DamagedError`. It must not commit.

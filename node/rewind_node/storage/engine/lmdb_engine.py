@@ -14,6 +14,8 @@ Rules, each with what it prevents (docs/internals/storage.md, "Rules for LMDB"):
   commit leaves it three quarters full, so that this is rare.
 * LMDB stores a transaction's freed pages as one list. If that list needs several pages, LMDB searches for contiguous
   free ones, which can take a second after a large deletion. So the engine commits before the list outgrows one page.
+* LMDB copies each page that it changes, and can reuse the original only two commits later. So overwritten log rows
+  count as freed pages too, which bounds the room that a commit needs.
 * After a failed commit the next one may succeed although data is gone. So a failed engine stays failed.
 
 Everything happens on one thread. There are no long read transactions, because one would prevent the reuse of pages.
@@ -29,11 +31,13 @@ import lmdb
 
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base.compression import COMPRESSED_TABLES, Compression, is_compressed
-from rewind_node.storage.base.errors import StorageError, StorageFailedError, disk_failure
+from rewind_node.storage.base.errors import StorageError, StorageFailedError, StorageFullError, disk_failure, disk_full
+from rewind_node.storage.base.layout import LOG_PREFIX
 from rewind_node.storage.base.page_cache import PageCache
-from rewind_node.storage.base.tables import Pair, TableRange
+from rewind_node.storage.base.tables import PageUse, Pair, TableRange
 from rewind_node.storage.engine.defrag import FileDefragmentation
 from rewind_node.storage.engine.file_pages import FilePages
+from rewind_node.storage.engine.headroom import Headroom
 from rewind_node.storage.engine.journal import (
     FILE_MODE,
     JOURNAL_BYTES,
@@ -43,6 +47,7 @@ from rewind_node.storage.engine.journal import (
     Journal,
     sync_directory,
 )
+from rewind_node.storage.engine.leaf_packing import full_pages, leaf_bytes, placeholders
 from rewind_node.storage.engine.lmdb_map import release_in_slices
 from rewind_node.storage.engine.lmdb_pages import NO_PAGE, NUMBER, PAGE_HEADER_BYTES, TABLE_ROOT
 from rewind_node.storage.engine.lmdb_reader import (
@@ -55,13 +60,14 @@ from rewind_node.storage.engine.lmdb_reader import (
     open_environment,
     pack_journal_state,
 )
-from rewind_node.storage.engine.lmdb_writer import Change, LmdbWriter, pack_changes
+from rewind_node.storage.engine.lmdb_writer import Change, LmdbWriter, pack_changes, unpack_changes
 
 MAP_BYTES = 256 << 20  # The smallest memory map. It has room for the largest commits, and costs only address space.
 MAP_GROWTH = 2  # A new map is so many times the data. A defragmentation has two such maps and a native one at its end.
 MAP_FULL = 3 / 4  # From this share on, the map is released in slices, and then replaced.
 # LMDB commits when deletions have freed more pages. One page of its free list holds 509, and other changes free some.
 FREED_PAGES_MAX = 256
+SPARE_BYTES = 2 << 20  # Background work leaves this room for the changes that cannot wait: a full journal of votes.
 DELETIONS = ("delete", "delete_range", "delete_run", "replace_run")
 VALUES_WRITTEN = ("append_again", "put")  # The kinds of change that can hold many or large values.
 OWN_PAGES = 3  # Pages that belong to no table of the store: LMDB's two meta pages, and that of the journal's table.
@@ -90,17 +96,29 @@ class LmdbEngine(LmdbWriter):
         self._reusable_bytes: int | None = None  # As of LMDB's last commit, and computed on demand.
         self._failed = False
         self._freed_pages = 0  # Pages freed since LMDB's last commit.
+        self._held_pages = 0  # That commit has freed these, and they are not reusable before the next.
         super().__init__(environment, compression)
         self._opened = (self._path / DATA_FILE).stat()
         self._journal = Journal(self._path, self.journal_state() or NO_JOURNAL)
         if self._journal.in_use:  # The last process did not shut down cleanly.
-            self._flush_journal()
-            self._begin_with_room()
+            self._recover()
         self.cache.forget_pages()
         try:
             self._pages.open(self._path / DATA_FILE, self._page_bytes)
+            self._headroom = Headroom(self._path / DATA_FILE)
         except OSError as error:
             raise disk_failure(error, self._path) from error
+
+    def _recover(self) -> None:
+        """Commit the journal's changes to LMDB. If the disk is too full for them, say how much room they may need."""
+        try:
+            self._flush_journal()
+        except StorageFullError as error:
+            # Versions before 0.9.0 could leave thousands of scattered changes here, each of which copies a page.
+            changes = (change for payload in self._journal.read() for change in unpack_changes(payload))
+            page_count = sum(change[0] != "append_again" and change[1].startswith(LOG_PREFIX) for change in changes)
+            raise disk_full(self._path, "its journal cannot be replayed", page_count * self._page_bytes) from error
+        self._begin_with_room()
 
     def _committed_root(self, table: str) -> int:
         """Return the number of a table's root page. LMDB updates the table's record only when it commits."""
@@ -125,6 +143,7 @@ class LmdbEngine(LmdbWriter):
         """Start using a journal. The next commit is still LMDB's own, and stores the journal's generation."""
         self._journal_bytes = size_bytes
         self._journal.create(size_bytes)
+        self._headroom.renew()
 
     @property
     def dirty(self) -> bool:
@@ -147,6 +166,8 @@ class LmdbEngine(LmdbWriter):
 
     def put(self, table: str, items: Sequence[Pair]) -> None:
         """Write pairs, replacing existing values."""
+        if table.startswith(LOG_PREFIX):
+            self._freed_pages += len(items)
         self._write("put", table, self.compression.encode(table, items))
 
     def append(self, table: str, items: Sequence[Pair]) -> None:
@@ -186,6 +207,41 @@ class LmdbEngine(LmdbWriter):
         replaced = self._stored_run(table, after, count) if table.startswith(COMPRESSED_TABLES) else ()
         with self.compression.rewriting(was_compressed=any(is_compressed(value) for _, value in replaced)):
             self._write("replace_run", table, after, count, self.compression.encode(table, items))
+
+    def page_use(self, table: str, start: bytes, stop: bytes) -> PageUse:
+        """Return what the rows with `start <= key < stop` take of the pages. A corrupt page counts as nothing."""
+        with contextlib.suppress(DamagedError):
+            rows = list(self.scan(table, start, stop, stored=True))
+            return PageUse(
+                sum(len(value) for _, value in rows),
+                sum(leaf_bytes(row, self.page_value_bytes) for row in rows),
+                self._transaction.stat(self._tables[table])["leaf_pages"] * self.page_value_bytes,
+            )
+        return PageUse()
+
+    def repack(self, table: str, rows: Sequence[Pair]) -> bytes:
+        """Move consecutive stored rows into full pages, and return the first key of the last; see `leaf_packing`."""
+        pages = list(full_pages(rows, self.page_value_bytes))
+        first, *others = placeholders(pages, self.page_value_bytes)
+        start, stop, count = rows[0][0], rows[-1][0] + b"\0", self.count(table)
+        with self.atomically():
+            self._write("put", table, [first])  # If its page became empty, LMDB would refill it from the one before.
+            self._write("delete_range", table, start + b"\0", stop, None)
+            self._write("put", table, [*others, *rows])
+            if self.count(table) != count or list(self.scan(table, start, stop, stored=True)) != list(rows):
+                raise DamagedError(f"a corrupt key misdirects the search for {start.hex()} in table {table}")
+        return pages[-1][0][0]
+
+    def has_room(self, size: int) -> bool:
+        """Return whether the disk can take so many bytes of changed pages, whatever is left of its reserve."""
+        taken_bytes = (self._freed_pages + self._held_pages) * self._page_bytes
+        return self._headroom.growth_bytes() + self._free_page_bytes() - taken_bytes >= size + SPARE_BYTES
+
+    def make_room(self, size: int) -> bool:
+        """Return `has_room`, after committing if that makes freed pages reusable."""
+        while not (has_room := self.has_room(size)) and (self._freed_pages or self._held_pages):
+            self.commit_without_journal()
+        return has_room
 
     @contextlib.contextmanager
     def atomically(self) -> Iterator[None]:
@@ -227,6 +283,7 @@ class LmdbEngine(LmdbWriter):
         self._perform(LmdbEngine._commit)
         self._changes.clear()
         self._changed.tables.clear()
+        self._headroom.renew()
         self._begin_with_room()
 
     def defragment(self, omitted: Sequence[TableRange] = ()) -> FileDefragmentation:
@@ -263,6 +320,7 @@ class LmdbEngine(LmdbWriter):
             ) from error
         sync_directory(self._path)
         old_environment = self._environment
+        self._headroom.close()
         self._attach(_open_for_writing(self._path, MAP_BYTES), self.compression)
         self.after_switch()
         close_in_background(old_environment)
@@ -278,6 +336,7 @@ class LmdbEngine(LmdbWriter):
             with contextlib.suppress(StorageError, DamagedError):  # On failure, the next open replays the journal.
                 self._flush_journal()
         self._pages.close()
+        self._headroom.close()
         super().close()
 
     def _write(self, name: str, *arguments: Any) -> int:
@@ -438,7 +497,7 @@ class LmdbEngine(LmdbWriter):
         self._transaction.commit()
         self.file_commits += 1
         self._pages.committed()
-        self._freed_pages = 0
+        self._held_pages, self._freed_pages = self._freed_pages, 0
         self._reusable_bytes = None
         self._journal.begin()
         return 1

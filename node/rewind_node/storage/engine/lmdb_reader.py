@@ -22,7 +22,7 @@ from rewind_cluster.fast import NATIVE
 from rewind_cluster.names import PARTITIONS_MAX
 from rewind_node.storage.base.compression import FIRST_BYTE, Compression
 from rewind_node.storage.base.disk_reserve import DiskReserve
-from rewind_node.storage.base.errors import FULL_CODES, RESTORE, StorageFailedError, StorageFullError
+from rewind_node.storage.base.errors import FULL_CODES, RESTORE, StorageFailedError, disk_full
 from rewind_node.storage.base.layout import seal, unseal
 from rewind_node.storage.base.page_cache import PageCache, Pages
 from rewind_node.storage.base.tables import TABLE_END, Pair
@@ -393,7 +393,7 @@ def as_storage_error(error: lmdb.Error, path: Path) -> DamagedError | StorageFai
         return DamagedError(f"a page in {path} is damaged: {error}")
     code = getattr(error, "code", 0)  # Only errors from LMDB itself have a code.
     if code in FULL_CODES or (code == errno.EIO and DiskReserve(path).free_bytes() < FULL_BYTES):
-        return StorageFullError(f"the disk of {path} is full: {error}; free some space and start again")
+        return disk_full(path, str(error))
     if code == errno.ENOMEM:
         return StorageFailedError(
             f"the database in {path} lacks memory or address space: {error}; "

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base.compression import FIRST_BYTE, Compression, is_compressed
 from rewind_node.storage.base.page_cache import PageCache, Pages
-from rewind_node.storage.base.tables import KEY_BYTES_MAX, TABLE_END, Pair, TableRange, check_append
+from rewind_node.storage.base.tables import KEY_BYTES_MAX, TABLE_END, PageUse, Pair, TableRange, check_append
 
 
 class _Table:
@@ -201,6 +201,22 @@ class MemoryEngine:
         with self.compression.rewriting(was_compressed=any(is_compressed(stored[key]) for key in keys)):
             self.delete(table, keys)
             self.put(table, items)
+
+    def page_use(self, table: str, start: bytes, stop: bytes) -> PageUse:  # noqa: ARG002 - there are no pages
+        """Return nothing but zeros."""
+        return PageUse()
+
+    def repack(self, table: str, rows: Sequence[Pair]) -> bytes:  # noqa: ARG002 - likewise
+        """Leave the rows as they are."""
+        return rows[-1][0]
+
+    def has_room(self, size: int) -> bool:  # noqa: ARG002 - memory has no limit here
+        """Return True."""
+        return True
+
+    def make_room(self, size: int) -> bool:
+        """Return `has_room`."""
+        return self.has_room(size)
 
     @contextmanager
     def atomically(self) -> Iterator[None]:

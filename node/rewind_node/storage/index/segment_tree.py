@@ -11,6 +11,8 @@ so the newest segment that contains a stream has its latest version.
 
 Under retention a segment is dropped whole once its last entry has expired, and merges drop the other rows of deleted
 events. An expired stream and a new one that reuses its name may both have rows here, but never in the same segment.
+
+A merge needs room for a second copy of its segments. Without that room it is postponed, which only slows lookups.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -37,6 +39,7 @@ MERGED_AT_ONCE = 8
 STEP_COST = 8  # A compaction step costs at least as much as this many rows, because it writes a page or two.
 DELETED_AT_ONCE = 64  # Blocks or filter pieces per deletion slice.
 OWED_ROWS_MAX = 4096  # After a wait for the disk, a merge makes up for so many rows, which takes a few milliseconds.
+STORED_ROW_BYTES = 64  # A row with a name of 32 bytes takes about this much in its block and in the filter.
 _FILTER = attrgetter("filter")
 
 
@@ -64,6 +67,7 @@ class StreamSegments:
         # The keys of segments to be deleted, as an ordered set.
         self._garbage = dict.fromkeys(self._catalogue.orphans())
         self._unchecked = set(self._catalogue.segments)  # The contexts that may have segments to merge.
+        self.postponed: dict[int, int] = {}  # By context, the bytes that a merge needs and the disk has not had.
 
     @property
     def contexts(self) -> list[int]:
@@ -224,7 +228,14 @@ class StreamSegments:
     @property
     def needs_merge(self) -> bool:
         """Whether there may be something to merge or to delete."""
+        if self.postponed:
+            self._resume_postponed()
         return bool(self._garbage or self._unchecked) or self._merging is not None
+
+    def _resume_postponed(self) -> None:
+        for context in [context for context, size in self.postponed.items() if size <= self._store.space.usable_bytes]:
+            del self.postponed[context]
+            self._unchecked.add(context)
 
     def merge(self, rows: int) -> None:
         """Do about `rows` rows' worth of merging and deleting, or less if that has to wait for the disk."""
@@ -238,6 +249,8 @@ class StreamSegments:
                 rows -= self._delete_slice()
             elif self._merging is None:
                 self._begin_merge(self._unchecked.pop())
+            elif not self._store.space.allows_growth():
+                self._abandon_merge(*self._merging)
             else:
                 context, merge = self._merging
                 written = merge.row_count
@@ -255,9 +268,20 @@ class StreamSegments:
             self._replace(context, expired, None)
         segments = self._catalogue.segments.get(context, [])
         first = _first_to_merge(segments)
-        if first is not None:
-            key = self._catalogue.new_key(context, self._garbage)
-            self._merging = context, Merge(self._store, segments[first:], key, self._pruning(context))
+        self.postponed.pop(context, None)
+        if first is None:
+            return
+        if (size := _stored_bytes(segments[first:])) > self._store.space.usable_bytes:
+            self.postponed[context] = size
+            return
+        key = self._catalogue.new_key(context, self._garbage)
+        self._merging = context, Merge(self._store, segments[first:], key, self._pruning(context))
+
+    def _abandon_merge(self, context: int, merge: Merge) -> None:
+        """Give back the space of a merge. Its estimate may be too low, so the next try waits for twice as much."""
+        self._garbage[merge.key] = None
+        self.postponed[context] = 2 * _stored_bytes(merge.inputs)
+        self._merging = None
 
     def _finish_merge(self, context: int, merge: Merge) -> None:
         merged = merge.segment
@@ -292,6 +316,10 @@ class StreamSegments:
 def _row_in(engine: Tables, segment: bytes, name: bytes, version: int) -> StreamRow | None:
     _, block = Blocks(engine, segment).holding(row_key(name, version))
     return next(block.rows_back_from(name, version), None)
+
+
+def _stored_bytes(segments: Sequence[Segment]) -> int:
+    return STORED_ROW_BYTES * sum(segment.row_count for segment in segments)
 
 
 def _first_to_merge(segments: Sequence[Segment]) -> int | None:

@@ -188,6 +188,7 @@ class Merge:
 
     def __init__(self, store: Store, inputs: Sequence[Segment], key: bytes, prune: Prune | None = None) -> None:
         self.inputs = inputs
+        self.key = key
         self.row_count = 0  # This counts the rows read so far.
         self._engine = store.engine
         self._prune = prune

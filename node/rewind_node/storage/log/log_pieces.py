@@ -46,23 +46,12 @@ def further_pieces(partition: int, entry: Entry, page_value_bytes: int) -> Itera
 
 
 def pieces_to_write(engine: Tables, partition: int, entry: Entry) -> list[Pair]:
-    """Return `further_pieces` in the order that fills pages best."""
-    return _in_filling_order(engine, list(further_pieces(partition, entry, engine.page_value_bytes)))
-
-
-def rows_to_rewrite(engine: Tables, entries: Iterable[Entry], size: int | None) -> list[Pair]:
-    """Return the first `size` bytes of entries as rows for the middle of a log, in the order that fills pages best."""
-    rows = [(U64.pack(entry.index), entry.data[:size]) for entry in entries]
-    are_large = sum(len(value) for _, value in rows) > len(rows) * engine.page_value_bytes // 2
-    return _in_filling_order(engine, rows) if are_large else rows
-
-
-def _in_filling_order(engine: Tables, pieces: list[Pair]) -> list[Pair]:
-    """Reorder ascending pieces that are not appended to their table, and return them.
+    """Return `further_pieces` in the order that fills pages best.
 
     Compressed pieces share pages, often by twos. When a row does not fit at a page's end, LMDB moves the one before it
     to the new page too, which would leave each alone. So neighbours are swapped: 85 % of a page is used, and not 45.
     """
+    pieces = list(further_pieces(partition, entry, engine.page_value_bytes))
     if engine.compression.is_active:
         pieces[:-1:2], pieces[1::2] = pieces[1::2], pieces[:-1:2]
     return pieces

@@ -35,6 +35,7 @@ from rewind_node.storage.base.damaged_keys import (
     delete_out_of_order,
     scan_verified,
 )
+from rewind_node.storage.base.disk_reserve import UNLIMITED
 from rewind_node.storage.base.errors import NotCachedError
 from rewind_node.storage.base.layout import (
     U16,
@@ -60,7 +61,6 @@ from rewind_node.storage.log.log_pieces import (
     put_pieces,
     read_slice,
     reassemble,
-    rows_to_rewrite,
     size_of,
 )
 from rewind_node.storage.log.stored_terms import StoredTerms
@@ -80,6 +80,7 @@ class Store:
     def __init__(self, engine: Tables) -> None:
         self.engine = engine
         self.commit = engine.commit  # This commits all writes. After a `StorageFailedError` the process must exit.
+        self.space = UNLIMITED  # The node keeps this up to date, for the writers that must leave the reserve alone.
         for table in layout.SHARED_TABLES:
             engine.create_table(table)
         self._in_pieces = layout.PIECES in engine.tables()
@@ -410,23 +411,24 @@ class Store:
                 entries.append(following.trimmed(entry.index + 1, entry.digest))
         self.rewrite_entries(partition, entries)
 
-    def rewrite_entries(self, partition: int, entries: Sequence[Entry]) -> None:
-        """Replace all rows of the indexes that some consecutive entries cover.
+    def rewrite_entries(self, partition: int, entries: Sequence[Entry], *, has_pieces: bool = True) -> None:
+        """Replace all rows of the indexes that some ascending entries cover. `has_pieces`: an old or new one is large.
 
-        The whole key range is deleted first, because LMDB does not merge pages whose rows shrink one by one.
+        Rows are overwritten in place, and only those that no entry needs are deleted. Rows that are inserted between
+        others would leave pages half empty; see `repacking`.
         """
         table, first, last = layout.log_table(partition), entries[0].first_index, entries[-1].index
         end = max(counted_end(self.engine, partition), last)
         was_compressed = self.format >= layout.COMPACT_ROWS and has_compressed_rows(self.engine, partition, first, last)
+        size = PIECE_BYTES if self._in_pieces else None
         with self.engine.atomically(), self.engine.compression.rewriting(was_compressed=was_compressed):
-            # A single row is simply overwritten.
-            if first < last:
-                self.engine.delete_range(table, U64.pack(first), U64.pack(last + 1))
-            self.engine.put(table, rows_to_rewrite(self.engine, entries, PIECE_BYTES if self._in_pieces else None))
-            if self._in_pieces:
-                delete_pieces(self.engine, partition, first, last)
-                for entry in entries:
-                    put_pieces(self.engine, pieces_to_write(self.engine, partition, entry))
+            for entry in entries:
+                if entry.first_index < entry.index:
+                    self.engine.delete_range(table, U64.pack(entry.first_index), U64.pack(entry.index))
+            self.engine.put(table, [(U64.pack(entry.index), entry.data[:size]) for entry in entries])
+            for entry in entries if self._in_pieces and has_pieces else ():
+                delete_pieces(self.engine, partition, entry.first_index, entry.index)
+                put_pieces(self.engine, pieces_to_write(self.engine, partition, entry))
             self._set_counted_end(partition, end)
 
     # Positions

@@ -1,0 +1,407 @@
+"""Node cores on the real engine and on small file systems: a seeded run fills them, deletes, and checks what is left.
+
+Time and network are simulated, so that a run need not wait for snapshots, checkpoints and retention. The reserve and
+all other sizes are the shipped ones. A node that would exit raises its error in the test.
+"""
+
+import json
+import os
+import shutil
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import dataclass
+from math import exp, log
+from random import Random
+
+from node_storage.corruption import flip
+from raw_protocol.appends import AppendPart, AppendRequest, run_of
+from raw_protocol.ranges import read_all
+
+from node_cores.cluster import Cluster, Host
+from rewind_cluster import feature_levels
+from rewind_cluster.batches import pack_runs
+from rewind_cluster.columns import Events, pack_events
+from rewind_cluster.control_records import ContextDeletion, PlacementChange, Retention, SettingChange
+from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
+from rewind_cluster.names import CONTROL
+from rewind_cluster.protocol.client_messages import ANY_VERSION, AppendBatch, Code, CreateContext
+from rewind_node.loop import SPACE_INTERVAL_US
+from rewind_node.storage.base import layout
+from rewind_node.storage.base.disk_reserve import DISK_RESERVE_BYTES_MIN
+from rewind_node.storage.data_directory import DataDirectory
+
+MIB = 1 << 20
+VOLUME_BYTES = 128 * MIB
+PARTITIONS = 2
+STREAMS = 200  # in each context
+KEPT, DOOMED = 2, 3  # the numbers of the contexts
+STORE_BYTES_MAX, ENTRIES_MAX, EVENTS_MAX = 32 * MIB, 8000, 40_000  # on all nodes together, to bound a run's time
+DELETIONS = ("streams", "truncation", "erasure", "fields", "retention", "context")
+SETTLING_MS = 35_000  # two steps of retention, and the pause before a snapshot
+
+
+class VolumeHost(Host):
+    """A host whose data directory is on a file system of its own."""
+
+    def mount(self, path):
+        self.path, self.directory, self._measured = path, None, (0, 0)
+
+    def start(self, **plan):
+        self.directory = DataDirectory.open(self.path / "data")
+        self.engine, self._measured = self.directory.engine, (0, 0)
+        super().start(**plan)
+
+    def turn(self, *, if_due=False):
+        if self.node is not None:
+            reading = self.cluster.now_us // SPACE_INTERVAL_US, self.engine.file_commits
+            if reading != self._measured:
+                self._measured = reading
+                self.node.set_disk_space(self.directory.reserve.measure())
+                self.full, self.exhausted = self.state.storage_full, self.state.storage_exhausted
+                self.room = self.state.free_bytes
+        super().turn(if_due=if_due)
+
+    def crash(self):
+        """End the process as `kill -9` does, which leaves the latest commits in the journal."""
+        self.engine._journal.in_use = False
+        self._close()
+
+    def stop(self):
+        self.core.finish()
+        self._close()
+
+    def _close(self):
+        self.node = None
+        self.receive_queue.clear()
+        self.directory.close()
+        self.cluster.drop_links(self)
+
+    @property
+    def used_bytes(self):
+        """The size of the database's pages in use."""
+        self.engine.commit_without_journal()
+        return self.engine._committed_pages() * self.engine._page_bytes
+
+    def add_file(self, name, size):
+        """Let another program take some of the free space."""
+        with (self.path / name).open("wb") as file:
+            if (size := min(size, shutil.disk_usage(self.path).free)) > 0:
+                os.posix_fallocate(file.fileno(), 0, size)
+
+
+@dataclass(frozen=True)
+class Plan:
+    """What a run does. `percent_full` is 100 if appends go on until they are refused."""
+
+    nodes: int = 1
+    sizes: tuple[int, int] = (1400, 1400)  # of the events
+    batch: int = 1
+    compression: bool = False
+    doomed_share: float = 0.5  # of the events, which are in the context that is deleted from
+    percent_full: int = 100
+    deletion: str = "context"
+    share: float = 1.0  # of that context's events
+    field_bytes: int = 3
+    writers: frozenset[str] = frozenset()
+
+    @classmethod
+    def draw(cls, random):
+        def between(low, high):
+            return exp(random.uniform(log(low), log(high)))
+
+        size, nodes = round(between(100, 100_000)), random.choice((1, 1, 3))
+        writers = ["defragmentation", "last byte", *(["repair", "catch-up", "move"] if nodes > 1 else [])]
+        return cls(
+            nodes=nodes,
+            sizes=random.choice([(size, size), (size, min(2 * size, 100_000)), (100, size)]),
+            batch=random.choice((1, 1, max(1, min(200, 500_000 // size)))),
+            compression=random.random() < 0.5,
+            doomed_share=random.choice((0.17, 0.5, 0.95, 0.95)),
+            percent_full=random.choice((60, 90, 100, 100)),
+            deletion=random.choice(DELETIONS),
+            share=random.choice((between(0.01, 1), random.uniform(0.01, 1), 1)),
+            field_bytes=random.choice((3, 3, 60)),
+            writers=frozenset(each for each in writers if random.random() < 0.4),
+        )
+
+
+class Run:
+    """A cluster on small volumes, and the events that it must have. `mount` makes a file system at a path."""
+
+    def __init__(self, plan, random, folder, mount):
+        self.plan, self.random = plan, random
+        self.cluster = cluster = Cluster(plan.nodes, PARTITIONS, plan.nodes, random.getrandbits(32))
+        cluster.hosts = [VolumeHost(cluster, number, f"n{number}") for number in range(1, plan.nodes + 1)]
+        self.members = list(cluster.hosts)
+        if "move" in plan.writers:
+            cluster.hosts.append(VolumeHost(cluster, plan.nodes + 1, "new"))
+        for host in cluster.hosts:
+            host.mount(mount(folder / host.name, VOLUME_BYTES))
+        self.events = defaultdict(dict)  # (context, stream) → version → position and data
+        self._heads = defaultdict(int)  # (context, partition) → position
+        self._streams = defaultdict(list)
+        for stream in (f"stream-{number}" for number in range(STREAMS)):
+            self._streams[cluster.partition_of(stream)].append(stream)
+        self._client, self._epoch = cluster.client(), 0
+        self._client.level = feature_levels.PROGRAM
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        for host in self.cluster.hosts:
+            if host.node is not None:
+                host.crash()
+
+    def all_steps(self):
+        """Fill the disks, delete, and check the promises for full disks."""
+        self.start()
+        self.fill()
+        before = self.members[0].used_bytes
+        self.delete()
+        self.settle()
+        self.check_growth(before)
+        self.check_events()
+        self.restart()
+        self.check_events()
+        self.check_that_deleting_all_makes_room()
+
+    # Steps.
+
+    def start(self):
+        cluster = self.cluster
+        for host in self.members:
+            host.start()
+        cluster.until(lambda: all(cluster.leader(partition) for partition in range(PARTITIONS + 1)))
+        cluster.until(lambda: all(host.state.store.format >= feature_levels.PROGRAM for host in self.members))
+        self.change(SettingChange("defrag-every", "1s" if "defragmentation" in self.plan.writers else "never"))
+        self.change(SettingChange("compression", "zstd" if self.plan.compression else "off"))
+        for name, number in (("kept", KEPT), ("doomed", DOOMED)):
+            leader = cluster.await_leader(CONTROL)
+            self._client.hello(leader)
+            self._client.ask(leader, CreateContext, name=name, ordered=False)
+            assert leader.state.map.context_numbers[name] == number
+        cluster.turns(3000)  # The first leaders may still hand over.
+
+    def fill(self):
+        """Append up to a run's limits, and let another file take what is then missing of `percent_full`."""
+        plan, first = self.plan, self.members[0]
+        rounds = min(ENTRIES_MAX, EVENTS_MAX // plan.batch) // PARTITIONS // plan.nodes
+        for number in range(rounds):
+            size = first.directory.store_bytes() * plan.nodes
+            if (
+                "catch-up" in plan.writers
+                and self.members[-1].node
+                and (2 * number > rounds or 2 * size > STORE_BYTES_MAX)
+            ):
+                self.members[-1].crash()
+            if size > STORE_BYTES_MAX:
+                break
+            assert self.append()
+        left_bytes = max(VOLUME_BYTES * (100 - plan.percent_full) // 100, DISK_RESERVE_BYTES_MIN)
+        size = shutil.disk_usage(first.path).free - left_bytes
+        for host in self.cluster.hosts:
+            host.add_file("another file", size)
+        while plan.percent_full == 100 and self.append(max(plan.batch, 20_000 // plan.sizes[1])):
+            pass
+
+    def delete(self):
+        """Make the plan's deletion."""
+        plan, random = self.plan, self.random
+        streams = [stream for (context, stream), events in self.events.items() if context == DOOMED and events]
+        if plan.deletion == "context":
+            self.delete_context(DOOMED)
+        elif plan.deletion == "retention":
+            count = max(1, round(self._heads[DOOMED, 1] * (1 - plan.share)))
+            self.change(Retention(DOOMED, max_events=count))
+            for stream in streams:
+                events, last = (
+                    self.events[DOOMED, stream],
+                    self._heads[DOOMED, self.cluster.partition_of(stream)] - count,
+                )
+                self.events[DOOMED, stream] = {version: each for version, each in events.items() if each[0] > last}
+        elif plan.deletion == "truncation":
+            for stream in streams:
+                before = 1 + round(len(self.events[DOOMED, stream]) * plan.share + random.random() - 0.5)
+                self.delete_from(stream, DeletionRequest(Tombstone.TRUNCATED, before))
+        else:
+            for stream in random.sample(streams, min(len(streams), max(1, round(len(streams) * plan.share)))):
+                request = DeletionRequest(Tombstone.DELETED if plan.deletion == "streams" else Tombstone.ERASED)
+                if plan.deletion == "fields":
+                    request = DeletionRequest(Tombstone.ERASED, max(self.events[DOOMED, stream]) + 1, fields=["name"])
+                self.delete_from(stream, request)
+
+    def settle(self):
+        """Let compaction and the plan's other writers work, and read meanwhile."""
+        writers, cluster, random = self.plan.writers, self.cluster, self.random
+        if "catch-up" in writers and self.members[-1].node is None:
+            self.members[-1].start()
+        if "move" in writers:
+            self._move()
+        if "repair" in writers:
+            self._corrupt(self.members[1])
+        if "last byte" in writers:
+            self.run_while_reading(random.randrange(12_000))
+            for host in cluster.hosts:
+                host.add_file("runaway file", VOLUME_BYTES)
+            self.run_while_reading(12_000)
+            self.restart()
+            self.run_while_reading(1000)
+            for host in cluster.hosts:
+                (host.path / "runaway file").unlink()
+        self.run_while_reading(SETTLING_MS)
+        cluster.until(lambda: not any(host.core.throttle.compactor.has_work for host in self.members), 120_000)
+
+    def restart(self):
+        """Stop or kill each node, and start all again."""
+        running = [host for host in self.cluster.hosts if host.node is not None]
+        for host in running:
+            self.random.choice((host.stop, host.crash))()
+        for host in running:
+            host.start()
+        for host in running:
+            self._client.reconnect(host)
+
+    def run_while_reading(self, duration_ms):
+        for _ in range(0, duration_ms, 2000):
+            self.cluster.turns(min(2000, duration_ms))
+            partition = self.random.choice(list(self._streams))
+            head = self._heads[KEPT, partition]
+            seen = self._read(KEPT, partition, after=max(0, head - 5))
+            assert [each.position for each in seen] == list(range(max(0, head - 5) + 1, head + 1))
+
+    def _move(self):
+        new = self.cluster.hosts[-1]
+        new.start()
+        self.cluster.until(lambda: new.node_id in self.cluster.await_leader(CONTROL).state.map.nodes)
+        # Its room may run out while the copy is made.
+        new.add_file("late file", self.random.randrange(shutil.disk_usage(new.path).free))
+        nodes = (*(host.node_id for host in self.members[:2]), new.node_id)
+        self.change(PlacementChange(1, nodes, pinned=True))
+
+    def _corrupt(self, host):
+        replica = host.state.replicas[2]
+        table, index = layout.log_table(2), self.random.randint(1, replica.applied)
+        flip(host, table, next(host.engine.scan(table, layout.U64.pack(index), layout.NUMBERS_END))[0])
+        replica.quarantine("a bit has flipped")
+
+    # Checks.
+
+    def check_growth(self, before):
+        """Check that the pages in use have grown by no more than the tombstones and the entries did."""
+        added = 0
+        if self.plan.deletion == "fields":  # A compacted entry has 32 bytes more.
+            added = 32 * self.plan.share * sum(len(events) for events in self.events.values()) / self.plan.batch
+        assert self.members[0].used_bytes <= 1.02 * before + 2 * added + MIB // 2
+
+    def check_events(self):
+        """Check that every event that was not deleted is there."""
+        for context in {context for context, _ in self.events}:
+            stored = {
+                (each.stream, each.version): (each.position, each.data)
+                for partition in self._streams
+                for each in self._read(context, partition)
+            }
+            for stream, events in (
+                (stream, events) for (number, stream), events in self.events.items() if number == context
+            ):
+                assert {version: stored.get((stream, version)) for version in events} == events
+
+    def check_that_deleting_all_makes_room(self):
+        for context in (KEPT, DOOMED):
+            self.delete_context(context)
+        self.cluster.turns(SETTLING_MS)
+        event = self._event(100)
+        assert all(self._send(partition, 1, streams[0], [event]) for partition, streams in self._streams.items())
+
+    # Calls.
+
+    def change(self, change):
+        answers = []
+        while answers != [(Code.OK, "")]:
+            answers.clear()
+            control = self.cluster.await_leader(CONTROL).state.control
+            control.change(lambda: [change], lambda *answer: answers.append(answer))
+            assert self.cluster.until(lambda: answers)[0][0] in (Code.OK, Code.NOT_LEADER, Code.NOT_READY), answers
+
+    def delete_context(self, context):
+        if not self.cluster.await_leader(CONTROL).state.map.is_deleted(context):
+            self.change(ContextDeletion(context))
+        for key in [key for key in self.events if key[0] == context]:
+            del self.events[key]
+
+    def delete_from(self, stream, request):
+        events = self.events[DOOMED, stream]
+        tombstone = (request.tombstone.value, request.tombstone_data.decode())
+        assert self._send(self.cluster.partition_of(stream), DOOMED, stream, [tombstone], request)
+        for version, (position, data) in list(events.items()):
+            if request.fields:
+                events[version] = position, "{" + data.partition(",")[2]
+            elif request.tombstone is not Tombstone.TRUNCATED or version < request.before:
+                del events[version]
+
+    def append(self, count=None):
+        """Append to each partition, and return whether all have accepted that."""
+        random, are_accepted = self.random, True
+        for partition, streams in self._streams.items():
+            context, stream = DOOMED if random.random() < self.plan.doomed_share else KEPT, random.choice(streams)
+            events = [self._event(random.randint(*self.plan.sizes)) for _ in range(count or self.plan.batch)]
+            if place := self._send(partition, context, stream, events):
+                version, self._heads[context, partition], _ = place
+                for back, (_, data) in enumerate(reversed(events)):
+                    self.events[context, stream][version - back] = place[1] - back, data
+            are_accepted &= place is not None
+        return are_accepted
+
+    def _event(self, size):
+        name, random_bytes = "A" * self.plan.field_bytes, size // 4
+        note = self.random.randbytes(random_bytes).hex().ljust(size - 25, "-")
+        return "Seen", json.dumps({"name": name, "note": note}, separators=(",", ":"))
+
+    def _send(self, partition, context, stream, events, deletion=None):
+        """Return the place of an append's last event, or None if the disks are full. Other refusals are retried."""
+        client, cluster = self._client, self.cluster
+        types, datas = zip(*events, strict=True)
+        ids = self.random.randbytes(16 * len(events))
+        part = AppendPart(
+            stream, ANY_VERSION, pack_events(Events(ids, list(types), [each.encode() for each in datas], None))
+        )
+        session = client.session(partition)
+        sequence = client.sequences[partition] + 1
+        for attempt in range(100):
+            run = run_of(AppendRequest(sequence, attempt > 0, [part]))
+            run.deletion = deletion
+            leader = cluster.await_leader(partition)
+            if client.route(leader) not in leader.core.client_protocol._clients:
+                client.hello(leader)
+            self._epoch += 1
+            batch = AppendBatch(partition, context, session, self._epoch, sequence, client.deadline_us, 0)
+            client.send(leader, batch, *pack_runs([run]))
+            code, *rest = client.answer(partition, sequence)
+            if code == Code.OK:
+                client.sequences[partition] = sequence
+                client.received.clear()
+                return rest[0][0]
+            if code == Code.STORAGE_FULL and deletion is None and not attempt:
+                return None
+            cluster.turns(200)
+        assert code == Code.STORAGE_FULL, rest
+        return None
+
+    def _read(self, context, partition, **wanted):
+        for _ in range(50):  # A leader without room hands over, and a new one may not be ready yet.
+            leader = self.cluster.await_leader(partition)
+            self._client.hello(leader)
+            with suppress(AssertionError):
+                return read_all(self._client, leader, partition, context=context, **wanted)
+            self.cluster.turns(100)
+        return read_all(self._client, leader, partition, context=context, **wanted)
+
+
+def run_seed(seed, folder, mount):
+    """Run all steps of the plan that a seed draws."""
+    random = Random(seed)
+    plan = Plan.draw(random)
+    print(plan)  # noqa: T201 - shown if the run fails
+    with Run(plan, random, folder, mount) as run:
+        run.all_steps()

@@ -5,7 +5,8 @@
 
 It reads the files as bytes and not through LMDB, so it also covers free pages, the unused parts of pages, old records
 of the journal, and an unfinished defragmentation. It opens every zstd frame in them. The `offset` of a compressed match
-is that of its frame. The last line has the totals.
+is that of its frame. A text that is cut between two pieces of a large entry is found too; see `cut_texts`. Its match
+has the place of the longer part. The last line has the totals.
 """
 
 import json
@@ -20,10 +21,11 @@ from rewind_node.storage.base.errors import StorageFailedError
 from rewind_node.storage.data_directory import SHARD
 from rewind_node.storage.engine.journal import JOURNAL_BYTES, JOURNAL_FILE, without_tags
 from rewind_node.storage.engine.lmdb_reader import DATA_FILE
+from rewind_node.tools.dump.cut_texts import CutTexts, Place, plain_values
 
 CHUNK_BYTES = 4 * JOURNAL_BYTES  # A journal is one chunk, so that none of its records is cut.
 OVERLAP_BYTES = PLAIN_BYTES_MAX  # No frame is longer.
-TEXT_BYTES_MAX = 1024  # Large entries are stored in pieces of 4 KiB, which would often cut a longer text.
+TEXT_BYTES_MAX = 1024  # A piece has 4 KiB, so such a text is cut at most once.
 _FRAME_START = re.compile(b"|".join(map(re.escape, FRAME_STARTS)))
 
 
@@ -55,16 +57,26 @@ def search(path: Path, text: bytes, write: Callable[[str], object]) -> int:
     Raises `StorageFailedError` if the database is missing, or a file is unreadable.
     """
     totals = dict.fromkeys(("files", "bytes", "frames", "matches"), 0)
+    cut_texts = CutTexts(text)
+
+    def report(place: Place) -> None:
+        totals["matches"] += 1
+        write(json.dumps({"kind": "match", **place._asdict()}) + "\n")
+
     for file, (offset, data, size, is_compressed) in _contents_of_node(path):
-        totals["frames"] += is_compressed
-        if not is_compressed:
-            totals["files"] += not offset
-            totals["bytes"] += size
         at = -len(text)
         while 0 <= (at := data.find(text, at + len(text))) < size:
-            totals["matches"] += 1
-            place = {"file": str(file), "offset": offset if is_compressed else offset + at}
-            write(json.dumps({"kind": "match", **place, "compressed": is_compressed}) + "\n")
+            report(Place(str(file), offset if is_compressed else offset + at, is_compressed))
+        if is_compressed:
+            totals["frames"] += 1
+            cut_texts.add(data, str(file), offset, is_compressed=True)
+        else:
+            totals["files"] += not offset
+            totals["bytes"] += size
+            for at, value in plain_values(data, offset, size):
+                cut_texts.add(value, str(file), offset + at, is_compressed=False)
+    for place in cut_texts.matches():
+        report(place)
     write(json.dumps({"kind": "searched", **totals}) + "\n")
     return totals["matches"]
 

@@ -9,9 +9,11 @@ from random import Random
 import pytest
 from real_nodes.keyed_cluster import command
 
+from rewind_cluster.entry import HEADER_BYTES
 from rewind_node.cli import execute
 from rewind_node.storage.base.layout import NODE
 from rewind_node.storage.data_directory import DataDirectory
+from rewind_node.storage.log.log_pieces import PIECE_BYTES, REST_BYTES
 from rewind_node.tools.dump import search
 
 WORD = "Dornröschen"
@@ -79,3 +81,41 @@ def test_a_search_that_could_miss_something_fails(directory, tmp_path, monkeypat
     assert all("1 to 1024 bytes" in refusal(directory.path, text) for text in ("", "x" * 1025))
     monkeypatch.setattr(search, "contents", unreadable)
     assert "data.mdb cannot be read" in refusal(directory.path, WORD)
+
+
+ADDRESS = b"ada.lovelace@example.com"
+
+
+def count_matches(path, text=ADDRESS):
+    return search.search(path, text, lambda _: None)
+
+
+@pytest.mark.parametrize("is_compressed", [False, True])
+@pytest.mark.parametrize("in_journal", [False, True])
+@pytest.mark.parametrize(
+    ("boundary", "rest_bytes"),
+    [(PIECE_BYTES, 30), (PIECE_BYTES, 9000), (PIECE_BYTES + REST_BYTES, 300), (PIECE_BYTES + REST_BYTES, 3000)],
+)
+def test_a_text_that_is_cut_between_pieces_is_found_wherever_the_cut_is(
+    directory, log, boundary, rest_bytes, in_journal, is_compressed
+):
+    store = directory.store
+    store.set_compression(is_on=is_compressed)
+    texts = [b"%02d" % length + ADDRESS + b"%02d" % length for length in range(1, len(ADDRESS) + 4)]
+    for length, text in enumerate(texts, 1):
+        entry = log.entry(b"-" * (boundary - HEADER_BYTES - length) + text + b"-" * rest_bytes)
+        assert entry.data[boundary - length : boundary] == text[:length]
+        store.append_entries(1, [entry])
+        store.commit() if in_journal else store.engine.commit_without_journal()
+
+    assert [text for text in texts if not count_matches(directory.path, text)] == []
+
+
+def test_parts_of_a_text_in_pieces_that_do_not_follow_each_other_are_no_match(directory, log):
+    store, filler = directory.store, b"-" * (PIECE_BYTES - HEADER_BYTES - 12)
+    store.set_compression(is_on=False)
+    bodies = [filler + ADDRESS[:12] + b"@example.org", filler + b"somebodyelse" + ADDRESS[12:]]
+    store.append_entries(1, [log.entry(body) for body in bodies])
+    store.engine.commit_without_journal()
+
+    assert (count_matches(directory.path), count_matches(directory.path, ADDRESS[:12] + b"@example.org")) == (0, 1)

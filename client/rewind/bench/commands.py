@@ -18,6 +18,7 @@ from rewind.bench import report, workloads
 from rewind.bench.failover import SIGNALS, FailoverPlan
 from rewind.bench.failover import failover as lose_leaders
 from rewind.bench.figures import Findings, findings_of
+from rewind.bench.limits import limit_warnings
 from rewind.bench.machine import sample_machine_load
 from rewind.bench.plan import (
     CLIENTS_MAX,
@@ -336,8 +337,11 @@ def _carry_out(
         for other in load.busiest:
             _say(f"  {other}")
         warnings = ["the machine was busy with other things: the figures are unreliable"] if load.is_trouble else []
+        context = options.context or default_context
+        before = bench.store.usage_by_node(context)
         found, steps = work(bench, str(load), warnings)
-    found = replace(found, timeline=bench.timeline.points)
+        limits = limit_warnings(before, bench.store.usage_by_node(context))
+    found = replace(found, timeline=bench.timeline.points, warnings=[*limits, *found.warnings])
     if bench.stopped_by:
         found = replace(found, warnings=[*found.warnings, "it ended early: these are the runs that had finished"])
     if options.as_json:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from rewind.bench.figures import RATE, MeasuredRun, figures_of
 from rewind.bench.fleet import BenchError, ClientProcess, Fleet, next_start_s
+from rewind.bench.limits import UsageStore
 from rewind.bench.live_readers import live_readers
 from rewind.bench.nodes import LocalNode, leaders_of, local_nodes, usage_of
 from rewind.bench.plan import LoadPlan, MixedPlan, ReadPlan, Runs, SubscribePlan, Target, new_tag
@@ -38,7 +39,7 @@ class Bench:
     """
 
     target: Target
-    store: Store
+    store: UsageStore
     nodes: Sequence[LocalNode]
     cluster_size: int
     runs: Runs
@@ -85,7 +86,7 @@ class Bench:
 def opened(target: Target, runs: Runs, say: Say) -> Iterator[Bench]:
     """Connect to the cluster; create the benchmarks' context where none is given."""
     client = target.client()
-    with Store(client.target) as store:
+    with UsageStore(client.target) as store:
         if target.context is None:
             store.create_context(client.context)
         store.open_context()

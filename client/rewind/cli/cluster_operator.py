@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from rewind.blocking.store import Store
-from rewind.core.base.request_types import get_status, list_contexts
+from rewind.core.base.request_types import get_status, get_usage, list_contexts
 from rewind.core.base.requests import Request, RequestKind, RequestTarget
 from rewind.errors import DeadlineExceeded, InvalidArgument
 from rewind_cluster import feature_levels
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.client_messages import Operate, OperateDone
-from rewind_cluster.protocol.usage import GetUsage, NodeUsage, UsageIs
+from rewind_cluster.protocol.usage import NodeUsage
 from rewind_cluster.wire import Frame
 
 OTHER_NODE_US = 1_000_000  # if a newer node does not answer in this time, the first status is used
@@ -84,16 +84,8 @@ class ClusterOperator(Store):
 
     def usage(self, node: Mapping[str, Any], names: list[str]) -> NodeUsage:
         """Return one node's part of the usage of some contexts. One that the status shows as down gets little time."""
-        request: Request[NodeUsage] = Request(
-            f"asking {node['name']} for its usage",
-            min(self._calls.timeout_us, OTHER_NODE_US) if node["state"] == "down" else self._calls.timeout_us,
-            lambda number, _: GetUsage(number, names),
-            UsageIs,
-            lambda message, _: message.usage,
-            level=feature_levels.V0_8,
-        )
-        request.node_id = node["id"]
-        return self._engine.execute(request)
+        timeout_us = min(self._calls.timeout_us, OTHER_NODE_US) if node["state"] == "down" else self._calls.timeout_us
+        return self._engine.execute(get_usage(timeout_us, node["id"], node["name"], names))
 
     def _status_of(self, node_id: str) -> Status | None:
         request = get_status(OTHER_NODE_US)

@@ -287,3 +287,20 @@ def test_no_cluster_is_one_line_and_exit_code_1() -> None:
     assert result.returncode == 1
     assert result.stdout == ""
     assert len(result.stderr.splitlines()) == 1
+
+
+@pytest.mark.parametrize(
+    ("limit", "said"),
+    [
+        (("--rate", "20kB"), "rate limit of 20 kB"),
+        (("--max-bytes", "1kB"), "size limit of 1 kB"),
+        (("--rate", "9GB"), ""),
+    ],
+)
+def test_a_limit_that_has_slowed_or_refused_appends_is_named(bench, served, context, limit, said):
+    assert keyed_cluster.command("--servers", served.servers, "context", "limit", context, *limit).code == 0
+
+    found = bench("append", "--seconds", "2", "--in-flight", "32", "--runs", "1", "--warm-up", "0")
+
+    lines = [line for line in found["warnings"] if "limit of" in line]
+    assert [said in line and context in line for line in lines] == [True] * bool(said)

@@ -37,6 +37,7 @@ from rewind_cluster.protocol.client_messages import (
     VersionIs,
 )
 from rewind_cluster.protocol.ranges import AllIs, GetMarks, GetPosition, MarksAre, PositionIs, ReadAll
+from rewind_cluster.protocol.usage import GetUsage, NodeUsage, UsageIs
 from rewind_cluster.status import Status
 from rewind_cluster.wire import Frame
 
@@ -125,6 +126,20 @@ def get_map(timeout_us: int) -> Request[None]:
         lambda _, __: None,
         kind=RequestKind.CONNECT,
     )
+
+
+def get_usage(timeout_us: int, node_id: str, node_name: str, contexts: list[str]) -> Request[NodeUsage]:
+    """Return the request for one node's part of the usage of some contexts."""
+    request: Request[NodeUsage] = Request(
+        f"asking {node_name} for its usage",
+        timeout_us,
+        lambda number, _: GetUsage(number, contexts),
+        UsageIs,
+        lambda message, _: message.usage,
+        level=feature_levels.V0_8,
+    )
+    request.node_id = node_id
+    return request
 
 
 def get_status(timeout_us: int, *, with_metrics: bool = False) -> Request[Status]:

@@ -4,25 +4,32 @@ Each node's data directory is a file system of 64 MiB in memory. Mounting needs 
 """
 
 import os
+import re
 import shutil
 import signal
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import cycle
 from pathlib import Path
 
 import pytest
 from chaos.commands import run
+from long_runs import long_only
 from real_nodes.append_load import append_load
 from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
+from real_nodes.guides import block
 from real_nodes.keyed_cluster import command
+from real_nodes.last_release import last_release
 from real_nodes.program import flags_of
 from real_nodes.recorded import Record, RecordedStore
+from real_nodes.shell import run_script
 
 import rewind
 from rewind import NewEvent
 from rewind_node.storage.base.disk_reserve import DISK_RESERVE_BYTES_MIN
 from rewind_node.tools.local.demo import free_port_base
-from rewind_node.tools.local.local_cluster import LocalNode, readiness_problem
+from rewind_node.tools.local.local_cluster import PROGRAM, LocalNode, readiness_problem
 
 pytestmark = pytest.mark.processes
 
@@ -201,6 +208,55 @@ def test_a_disk_that_fills_during_a_defragmentation_refuses_no_append_before_it_
     log = node.log_file.read_text()
     assert "the disk lacks" in log
     assert "defragmented the database" not in log
+
+
+@pytest.mark.parametrize("remedy", ["delete", *long_only("expire")])
+def test_the_manual_s_steps_for_full_disks_end_with_all_well_and_every_other_event(make_cluster, mount, remedy):
+    cluster, count = make_cluster(partitions=1), Counter()
+    for node in cluster.nodes:
+        mount(node.directory, size=32 << 20)
+    cluster.serve()
+    with rewind.connect(cluster.url, timeout=WAIT_MAX_S) as admin:
+        orders, clicks = (admin.with_context(admin.create_context(name).name) for name in ("orders", "clicks"))
+        with suppress(rewind.StorageFull):
+            for store in cycle([orders] * 5 + [clicks]):
+                store.append("s", [NewEvent("Happened", bytes(1500))] * 8, timeout=5)
+                count[store] += 8
+
+        steps = [block("operate/disk-space.md", "bash", title) for title in ("usage", remedy, "wait")]
+        output = run_script(f"export REWIND_SERVERS={cluster.servers}\n{''.join(steps)}")
+
+        assert "clicks" in output
+        assert "all is well" in output
+        assert orders.append("s", NewEvent("Happened", b"")).version == count[orders] + 1
+        kept, expected = (orders, count[orders] + 1) if remedy == "delete" else (clicks, count[clicks])
+        assert sum(1 for _ in kept.read("s")) == expected
+
+
+def test_a_node_that_the_last_release_left_without_a_free_byte_starts_with_the_room_that_it_asks_for(
+    make_cluster, mount, tmp_path
+):
+    program = last_release(tmp_path / "release")
+    cluster = make_cluster(nodes=1, partitions=1, program=program)
+    (node,) = cluster.nodes
+    mount(node.directory)
+    with rewind.connect(cluster.serve().url, timeout=WAIT_MAX_S) as store:
+        for _ in range(4):  # They stay in the journal.
+            store.append("s", NewEvent("Happened", bytes(200_000)))
+    cluster.kill_all()
+    Filler.write([node], 0)
+    program[:] = PROGRAM
+
+    cluster.start_node(node)
+
+    assert node.process.wait(WAIT_MAX_S) == 7
+    (megabytes,) = re.findall(r"is full: .*; make ([\d.]+) MB free on it, and start again", node.log_file.read_text())
+    (node.directory / "filler").unlink()
+    Filler.write([node], round(float(megabytes) * 1e6))
+    cluster.start_node(node)
+    with rewind.connect(cluster.url, timeout=WAIT_MAX_S) as store:
+        assert len(list(store.read("s"))) == 4
+        store.delete_stream("s")
 
 
 def draft_bytes(node: LocalNode) -> int:

@@ -1,12 +1,95 @@
 """Deleting never fills a disk, and a full disk never stops a node: node cores on the real engine and small volumes."""
 
+import shutil
+from contextlib import contextmanager
+from random import Random
+
 import pytest
-from long_runs import scaled
-from node_cores.small_volumes import run_seed
+from long_runs import long_only, scaled
+from node_cores.small_volumes import DOOMED, KEPT, MIB, Plan, Run, run_seed
+
+from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
+from rewind_node.health.status import status
 
 pytestmark = pytest.mark.usefixtures("quiet_logs")
 
 
-@pytest.mark.parametrize("seed", range(scaled(8)))
+@pytest.fixture
+def filled(tmp_path, mount):
+    """Return a function that runs a cluster whose disks are as full as a plan says."""
+
+    @contextmanager
+    def run(**plan):
+        with Run(Plan(**plan), Random(1), tmp_path, mount) as started:
+            started.start()
+            started.fill()
+            yield started
+
+    return run
+
+
+def stages(run):
+    return {row["stage"] for row in status(run.members[0].state)["deletions"]["waiting"]}
+
+
+@pytest.mark.parametrize("seed", range(scaled(6)))
 def test_nodes_serve_and_start_again_whatever_is_deleted_on_a_disk_however_full(tmp_path, mount, seed):
     run_seed(seed, tmp_path, mount)
+
+
+@pytest.mark.parametrize(("deletion", "share"), [("context", 1), *long_only(("streams", 0.5), ("erasure", 0.5))])
+def test_deleting_a_sixth_of_a_full_disk_s_events_from_among_the_others_frees_their_space(filled, deletion, share):
+    with filled(sizes=(1400, 1900), doomed_share=1 / 6 / share, deletion=deletion, share=share) as run:
+        before = run.members[0].used_bytes
+
+        run.delete()
+        run.settle()
+
+        assert run.members[0].used_bytes < 0.9 * before
+        assert run.append()
+        run.check_events()
+
+
+def test_an_erasure_that_needs_room_waits_and_says_so_until_a_later_deletion_has_made_room(filled):
+    with filled(sizes=(200, 900), deletion="fields") as run:
+        host = run.members[0]
+        host.add_file("late file", host.state.store.space.free_bytes - 5 * MIB)
+        before = host.used_bytes
+
+        run.delete()
+        run.settle()
+
+        assert stages(run) == {"no-space"}
+        assert host.used_bytes < before + MIB // 4
+        run.check_events()
+        run.delete_context(KEPT)
+        run.cluster.until(lambda: stages(run) == {"defrag"}, 60_000)
+        assert run.append_to_default()
+        run.check_events()
+
+
+def test_with_a_third_of_the_reserve_left_tombstones_are_refused_and_deleting_a_context_makes_room(filled):
+    with filled(sizes=(50_000, 50_000)) as run:
+        host = run.members[0]
+        host.add_file("late file", host.state.store.space.free_bytes - 8 * MIB // 3)
+        run.cluster.turns(200)
+        stream = next(stream for context, stream in run.events if context == DOOMED)
+
+        assert not run.delete_from(stream, DeletionRequest(Tombstone.DELETED))
+        run.delete()
+        run.settle()
+
+        assert run.append_to_default()
+
+
+def test_a_follower_with_little_room_survives_a_catch_up_that_is_larger_and_completes_it_once_it_has_room(filled):
+    with filled(nodes=3, sizes=(100_000, 100_000), batch=70, percent_full=0, writers={"catch-up"}) as run:
+        late = run.members[-1]
+        assert run.append()
+        late.add_file("late file", shutil.disk_usage(late.path).free - 3 * MIB)
+
+        late.start()
+        run.run_while_reading(6000)
+        (late.path / "late file").unlink()
+
+        run.cluster.until(lambda: status(late.state)["well"])

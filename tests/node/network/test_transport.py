@@ -272,3 +272,20 @@ def test_a_client_that_reads_nothing_is_given_up_when_headers_pile_up(slow_clien
     assert slow_client.gone == [slow_client.route]
     assert not slow_client.transport.send_queues
     assert sent * 500_000 > HEADERS_BYTES_MAX
+
+
+def test_a_turn_stops_reading_a_socket_at_the_input_limit_and_the_next_turns_get_the_rest():
+    transport, turns = Transport("127.0.0.1:0", "127.0.0.1:0"), []
+    transport.limit_input(2 << 20)
+    with zmq.Context() as context, context.socket(zmq.DEALER) as client:
+        client.connect(f"tcp://{transport.addresses()[0]}")
+        for sent in [client.send(bytes([number]) * (1 << 20), copy=False, track=True) for number in range(30)]:
+            sent.wait(WAIT_MAX_S)
+        give_up = time.monotonic() + WAIT_MAX_S
+        while sum(map(len, turns)) < 30 and time.monotonic() < give_up:
+            turns.append([])
+            transport.receive(transport.poll(10_000), None, lambda _, frames: turns[-1].append(frames[0][0]))
+    transport.close()
+
+    assert [number for turn in turns for number in turn] == list(range(30))
+    assert max(map(len, turns)) == 2

@@ -5,6 +5,7 @@ from node_storage.corruption import flip
 
 from rewind_cluster.protocol.client_messages import Code
 from rewind_node.health.status import status
+from rewind_node.storage.base import layout
 
 
 def stored(host, partition):
@@ -78,6 +79,29 @@ def test_when_followers_disks_are_full_the_leader_refuses_before_it_writes(clust
 
     assert refused[0] == Code.STORAGE_FULL
     assert leader.state.replicas[partition].raft.log.last_index == last
+
+
+def test_a_checkpoint_and_a_repair_without_room_wait_and_say_so_until_there_is_room(cluster, named, monkeypatch):
+    client, partition = cluster.client(), cluster.partition_of("order-1")
+    host = next(host for host in cluster.hosts if host is not cluster.leader(partition))
+
+    def waits_for_room_to(work):
+        cluster.until(
+            lambda: any(f"no room to {work} of partition" in each for each in status(host.state)["attention"])
+        )
+
+    with monkeypatch.context() as no_room:
+        no_room.setattr(host.engine, "has_room", lambda _: False)
+        client.append("order-1", named("a"), 0)
+        waits_for_room_to("write the index")
+        replica = host.state.replicas[partition]
+        assert replica.checkpointed < replica.applied
+        flip(host, layout.log_table(partition), layout.U64.pack(replica.applied))
+        replica.quarantine("a bit has flipped")
+        waits_for_room_to("repair its replica")
+
+    cluster.until(lambda: partition in host.state.replicas and "disk" not in host.state.warnings)
+    cluster.until(lambda: host.state.replicas[partition].checkpointed >= replica.applied)
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])

@@ -17,7 +17,7 @@ from node_storage.corruption import flip
 from raw_protocol.appends import AppendPart, AppendRequest, run_of
 from raw_protocol.ranges import read_all
 
-from node_cores.cluster import Cluster, Host
+from node_cores.cluster import DEFAULT, Cluster, Host
 from rewind_cluster import feature_levels
 from rewind_cluster.batches import pack_runs
 from rewind_cluster.columns import Events, pack_events
@@ -223,13 +223,13 @@ class Run:
         elif plan.deletion == "truncation":
             for stream in streams:
                 before = 1 + round(len(self.events[DOOMED, stream]) * plan.share + random.random() - 0.5)
-                self.delete_from(stream, DeletionRequest(Tombstone.TRUNCATED, before))
+                assert self.delete_from(stream, DeletionRequest(Tombstone.TRUNCATED, before))
         else:
             for stream in random.sample(streams, min(len(streams), max(1, round(len(streams) * plan.share)))):
                 request = DeletionRequest(Tombstone.DELETED if plan.deletion == "streams" else Tombstone.ERASED)
                 if plan.deletion == "fields":
                     request = DeletionRequest(Tombstone.ERASED, max(self.events[DOOMED, stream]) + 1, fields=["name"])
-                self.delete_from(stream, request)
+                assert self.delete_from(stream, request)
 
     def settle(self):
         """Let compaction and the plan's other writers work, and read meanwhile."""
@@ -311,8 +311,7 @@ class Run:
         for context in (KEPT, DOOMED):
             self.delete_context(context)
         self.cluster.turns(SETTLING_MS)
-        event = self._event(100)
-        assert all(self._send(partition, 1, streams[0], [event]) for partition, streams in self._streams.items())
+        assert self.append_to_default()
 
     # Calls.
 
@@ -331,14 +330,17 @@ class Run:
             del self.events[key]
 
     def delete_from(self, stream, request):
+        """Return whether a deletion from a stream was accepted."""
         events = self.events[DOOMED, stream]
         tombstone = (request.tombstone.value, request.tombstone_data.decode())
-        assert self._send(self.cluster.partition_of(stream), DOOMED, stream, [tombstone], request)
+        if not self._send(self.cluster.partition_of(stream), DOOMED, stream, [tombstone], request):
+            return False
         for version, (position, data) in list(events.items()):
             if request.fields:
                 events[version] = position, "{" + data.partition(",")[2]
             elif request.tombstone is not Tombstone.TRUNCATED or version < request.before:
                 del events[version]
+        return True
 
     def append(self, count=None):
         """Append to each partition, and return whether all have accepted that."""
@@ -352,6 +354,12 @@ class Run:
                     self.events[context, stream][version - back] = place[1] - back, data
             are_accepted &= place is not None
         return are_accepted
+
+    def append_to_default(self):
+        """Append one small event to each partition of another context, and return whether all have accepted it."""
+        return all(
+            self._send(number, DEFAULT, streams[0], [self._event(100)]) for number, streams in self._streams.items()
+        )
 
     def _event(self, size):
         name, random_bytes = "A" * self.plan.field_bytes, size // 4

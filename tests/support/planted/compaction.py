@@ -95,6 +95,10 @@ IN_MODEL = (
     _plant("covered indexes not counted", Store.rewrite_entries, "self._set_counted_end(partition, end)", "pass"),
 )
 
+ON_FULL_DISKS = _plant(
+    "postponed entries count as compacted", Compaction._without_growth, "self.has_postponed = True", "pass"
+)
+
 IN_SCRIPTS = (
     (
         _plant(

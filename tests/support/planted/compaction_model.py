@@ -34,6 +34,7 @@ from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.reads.stream_reader import StreamReader
 from rewind_node.partition.repair import Repair, RepairPhase
 from rewind_node.storage.base import layout
+from rewind_node.storage.base.disk_reserve import UNLIMITED, DiskSpace
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.index import segment_tree
 from rewind_node.storage.log.store import ReplicaState, Store
@@ -260,8 +261,9 @@ class ModelReplica:
             self.compaction = Compaction(self.store, self.index, self.compacted)
             self.log.evict_through(self.compaction.horizon)
         if self.compaction is not None and self.compaction.work():
-            self.compacted = self.index.streams.segments.compacted = self.compaction.horizon
-            self._put_state(compacted=self.compacted)
+            if not self.compaction.has_postponed:
+                self.compacted = self.index.streams.segments.compacted = self.compaction.horizon
+                self._put_state(compacted=self.compacted)
             self.compaction = None
 
     def _put_state(self, **changes: int) -> None:
@@ -303,9 +305,10 @@ class ModelReplica:
 
 
 class Model:
-    """One seeded run of three replicas."""
+    """One seeded run of three replicas. In `full_share` of the steps, a replica's disk is short of space."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, full_share: float = 0) -> None:
+        self._full_share = full_share
         self._random = Random(seed)
         self._logs = UncompactedLogs()
         self.author = Author(self._random)
@@ -325,6 +328,8 @@ class Model:
     def _step(self, number: int) -> None:
         random, replica = self._random, self.replicas[number]
         others = [other for other in self.replicas if other is not replica]
+        if self._full_share:
+            replica.store.space = DiskSpace(0, 8 << 20) if random.random() < self._full_share else UNLIMITED
         if random.random() < 0.6:
             self.author.write()
         self._logs.record(self.author.entries[-20:])
@@ -355,6 +360,7 @@ class Model:
             self.author.snapshot()
         self._logs.record(self.author.entries)
         for replica in self.replicas:
+            replica.store.space = UNLIMITED
             while replica.compacted < len(self.author.entries):
                 replica.receive(self._original(), 99)
                 replica.apply(100)

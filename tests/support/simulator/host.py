@@ -338,10 +338,9 @@ class Host(Machine):
         watch.now_us += self.load_us
         try:
             if now_us >= self._space_us:
-                space = self.reserve.measure()
-                node.set_storage_full(space.is_breached, space.is_exhausted)
-                if world.shape.elastic:
-                    node.state.free_bytes = space.usable_bytes
+                node.set_disk_space(self.reserve.measure())
+                if not world.shape.elastic:
+                    node.state.free_bytes = None
                 self._space_us = now_us + SPACE_INTERVAL_US
             if transport.congestion.until_us:
                 node.set_congested(transport.congestion.routes())

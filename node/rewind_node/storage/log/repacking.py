@@ -16,7 +16,7 @@ from rewind_node.storage.log.log_pieces import KEY, PIECE_BYTES
 from rewind_node.storage.log.store import Store
 
 RANGE_BYTES = 2 << 20  # Changes within about so much of a table are judged together, while their pages are in memory.
-WASTE_PAGES_MIN = 4  # Repacking itself can leave up to three pages partly empty, at the ends of its range.
+WASTE_PAGES_MIN = 4  # Repacking itself leaves about three pages partly empty, at the ends of its range.
 WASTE_SHARE = 8  # While the disk has room, holes are left alone unless they are an eighth of their range.
 
 

@@ -5,7 +5,8 @@ from unittest.mock import patch
 
 import pytest
 from histories.uncompacted import UncompactedLogs
-from planted.compaction import IN_MODEL, IN_SCRIPTS
+from long_runs import scaled
+from planted.compaction import IN_MODEL, IN_SCRIPTS, ON_FULL_DISKS
 from planted.compaction_model import Author, Model, ModelReplica
 from planted.compaction_scripts import lab
 from planted.plant import planted
@@ -26,6 +27,18 @@ BEGIN_AT = {"deletion acts on later entries": 10, "repair from a less compacted 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_complete_replica_serves_what_the_uncompacted_log_gives(seed):
     Model(seed).run()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(scaled(3)))
+def test_passes_that_postpone_entries_on_full_disks_leave_valid_logs_and_are_completed_later(seed):
+    Model(seed, full_share=0.7).run()
+
+
+@pytest.mark.slow
+def test_a_pass_that_hides_its_postponed_entries_is_found_by_the_model():
+    with planted(ON_FULL_DISKS), pytest.raises(AssertionError):
+        Model(2, full_share=0.7).run()
 
 
 def test_a_snapshot_below_the_horizon_does_not_make_a_replica_complete():

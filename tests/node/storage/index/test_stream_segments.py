@@ -10,6 +10,7 @@ from node_storage.segments import put_segment, run_of, segments_of
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import PAIRS
 from rewind_cluster.names import STREAM_BYTES_MAX, checksums_of
+from rewind_node.storage.base.disk_reserve import DiskSpace
 from rewind_node.storage.base.layout import COMPACT_ROWS, FILTERS, SEGMENTS, STREAMS, U64_MAX
 from rewind_node.storage.base.tables import KEY_BYTES_MAX, Tables
 from rewind_node.storage.index import stream_blocks
@@ -191,6 +192,27 @@ def test_large_segments_are_left_alone_until_there_are_many(store: Store) -> Non
 
     assert len(catalogued(store.engine)) == 2
     assert head(segments, "large7") == head(segments, "small7") == 1
+
+
+@pytest.mark.parametrize("slices_with_room", [0, 3])
+def test_a_merge_without_room_is_postponed_takes_no_space_and_runs_when_there_is_room(store, slices_with_room):
+    segments = segments_of(store)
+    for number in range(MERGED_AT_ONCE):
+        put_segment(segments, {"s": run_of(1 + 900 * number, 900)}, through=1 + number)
+    block_count = store.engine.count(STREAMS)
+    for _ in range(slices_with_room):
+        segments.merge(500)
+    assert (store.engine.count(STREAMS) > block_count) == bool(slices_with_room)
+
+    store.space = DiskSpace(5 << 20, 8 << 20)
+    merge(segments)
+
+    assert (list(segments.postponed), len(catalogued(store.engine))) == ([1], MERGED_AT_ONCE)
+    assert store.engine.count(STREAMS) == block_count
+    store.space = DiskSpace(9 << 20, 8 << 20)
+    merge(segments)
+    assert (list(segments.postponed), len(catalogued(store.engine))) == ([], 1)
+    assert versions(segments, "s") == list(range(1, 900 * MERGED_AT_ONCE + 1))
 
 
 def test_segments_that_come_while_others_are_merged_stay_newer(store: Store) -> None:

@@ -37,7 +37,7 @@ def test_nodes_serve_and_start_again_whatever_is_deleted_on_a_disk_however_full(
     run_seed(seed, tmp_path, mount)
 
 
-@pytest.mark.parametrize(("deletion", "share"), [("context", 1), *long_only(("streams", 0.5), ("erasure", 0.5))])
+@pytest.mark.parametrize(("deletion", "share"), [("context", 1), *long_only(("erasure", 0.5))])
 def test_deleting_a_sixth_of_a_full_disk_s_events_from_among_the_others_frees_their_space(filled, deletion, share):
     with filled(sizes=(1400, 1900), doomed_share=1 / 6 / share, deletion=deletion, share=share) as run:
         before = run.members[0].used_bytes
@@ -93,3 +93,15 @@ def test_a_follower_with_little_room_survives_a_catch_up_that_is_larger_and_comp
         (late.path / "late file").unlink()
 
         run.cluster.until(lambda: status(late.state)["well"])
+
+
+def test_many_small_deletions_on_a_full_disk_add_up_until_appends_are_accepted(filled):
+    with filled(sizes=(700, 1400), doomed_share=0.95, deletion="streams", share=0.02) as run:
+        before = run.members[0].used_bytes
+
+        for _ in range(10):  # Each has its own pass.
+            run.delete()
+            run.cluster.turns(11_000)
+
+        assert run.members[0].used_bytes < 0.9 * before
+        assert run.append()

@@ -38,6 +38,11 @@ class DiskSpace:
         """Whether free space is below the reserve, so that appends must be refused."""
         return self.free_bytes < self.reserve_bytes
 
+    @property
+    def is_low(self) -> bool:
+        """Whether less than five reserves are free, so that compaction reclaims even small holes."""
+        return self.free_bytes < 5 * self.reserve_bytes
+
     def allows_growth(self, size: int = 0) -> bool:
         """Return whether background work may add so many bytes, which must leave three quarters of the reserve."""
         return self.free_bytes - size >= self.reserve_bytes * 3 // 4

@@ -15,6 +15,7 @@ from rewind_node.storage.base.disk_reserve import DiskReserve
 
 HEADROOM_BYTES = 4 << 20  # LMDB needs 1 to 4 MiB for the changes in a full journal.
 FALLOC_FL_KEEP_SIZE = 1  # of <linux/falloc.h>. Python has only `posix_fallocate`, which would lengthen the file.
+BTRFS_SUPER_MAGIC = 0x9123683E  # of <linux/magic.h>
 BLOCK_BYTES = 512  # the unit of `st_blocks`
 
 _libc = ctypes.CDLL(None)
@@ -28,6 +29,8 @@ class Headroom:
     def __init__(self, file: Path) -> None:
         self._descriptor = os.open(file, os.O_WRONLY)
         self._reserve = DiskReserve(self._descriptor)
+        # btrfs would gain nothing, and does not compress what is written into allocated blocks.
+        self._size_bytes = 0 if _file_system_type(self._descriptor) == BTRFS_SUPER_MAGIC else HEADROOM_BYTES
 
     def growth_bytes(self) -> int:
         """Return by how much the file can grow: its headroom, and the free space of the file system."""
@@ -36,7 +39,7 @@ class Headroom:
     def renew(self) -> None:
         """Allocate what the file's growth has used up, unless less than half of the disk reserve would be left."""
         status = os.fstat(self._descriptor)
-        missing_bytes = HEADROOM_BYTES - _allocated_beyond_end(status)
+        missing_bytes = self._size_bytes - _allocated_beyond_end(status)
         if 0 < missing_bytes <= self._reserve.free_bytes() - self._reserve.reserve_bytes() // 2:
             _fallocate(self._descriptor, FALLOC_FL_KEEP_SIZE, status.st_size, HEADROOM_BYTES)  # A failure is harmless.
 
@@ -45,6 +48,12 @@ class Headroom:
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
+
+
+def _file_system_type(descriptor: int) -> int:
+    fields = (ctypes.c_ulong * 64)()  # more than a `struct statfs`, which begins with the type
+    _libc.fstatfs(descriptor, fields)
+    return int(fields[0]) & 0xFFFFFFFF
 
 
 def _allocated_beyond_end(status: os.stat_result) -> int:

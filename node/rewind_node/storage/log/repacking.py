@@ -86,6 +86,6 @@ class RepackingPlanner:
     def _close(self, table: _Table) -> None:
         changes, waste_min = self._open.pop(table), WASTE_PAGES_MIN * self._store.engine.page_value_bytes
         waste = changes.added_bytes + changes.freed_bytes
-        is_urgent = changes.added_bytes >= waste_min or self._store.space.is_breached
+        is_urgent = changes.added_bytes >= waste_min or self._store.space.is_low
         if waste >= waste_min and (is_urgent or WASTE_SHARE * waste >= changes.range_bytes(changes.last)):
             self._due.append(table.range_of(changes.first, changes.last))

@@ -119,6 +119,8 @@ class Compactor:
             replica.index.snapshots.failure = compaction.horizon, str(error)
             return
         replica.freed_bytes += compaction.freed_bytes - freed_bytes
+        if is_finished and replica.store.space.is_breached:
+            replica.store.engine.commit_without_journal()  # Only then do the last freed pages count as free space.
         if not is_finished:
             (self._paused if compaction.is_paused else self._running)[replica.partition] = running
         elif compaction.has_postponed:

@@ -198,7 +198,7 @@ class Run:
             if size > STORE_BYTES_MAX:
                 break
             assert self.append()
-        left_bytes = max(VOLUME_BYTES * (100 - plan.percent_full) // 100, DISK_RESERVE_BYTES_MIN)
+        left_bytes = max(VOLUME_BYTES * (100 - plan.percent_full) // 100, DISK_RESERVE_BYTES_MIN + MIB)
         size = shutil.disk_usage(first.path).free - left_bytes
         for host in self.cluster.hosts:
             host.add_file("another file", size)

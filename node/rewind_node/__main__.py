@@ -9,7 +9,7 @@ import sys
 from importlib import import_module
 
 from rewind_cluster.util.extras import missing_extra
-from rewind_cluster.util.hangups import ignoring_hangups
+from rewind_cluster.util.signals import ignoring_hangups
 from rewind_node.exits import UsageError
 
 EXTRA_MODULES = ("lmdb", "prometheus_client", "starlette", "structlog", "uvicorn", "zstandard")

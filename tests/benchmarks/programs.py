@@ -11,8 +11,8 @@ from typing import TypeVar
 import click
 
 from rewind.errors import RewindError
+from rewind_cluster.util.signals import interrupt_on_termination
 from rewind_node.exits import NodeExit
-from rewind_node.tools.local.local_cluster import interrupt_on_termination
 
 EXIT_ERROR = 1
 EXIT_INTERRUPTED = 130

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.processes
 REWIND = sys.executable, "-P", "-c", "from rewind.cli import main; main()"
 IN_A_TERMINAL = """
 import os, signal
-from rewind_cluster.util.hangups import ignoring_hangups
+from rewind_cluster.util.signals import ignoring_hangups
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 os.login_tty(os.openpty()[1])
 with ignoring_hangups():
@@ -89,6 +89,15 @@ def test_a_node_goes_on(tmp_path):
 
     check_service(
         [*PROGRAM, "run", *flags_of(base, tmp_path / "data")],
+        lambda _: lambda: answers(f"http://127.0.0.1:{base + 2}/readyz"),
+    )
+
+
+def test_a_development_cluster_goes_on():
+    base = free_port_base(1)
+
+    check_service(
+        [*PROGRAM, "dev", "--nodes", 1, "--port-base", base],
         lambda _: lambda: answers(f"http://127.0.0.1:{base + 2}/readyz"),
     )
 

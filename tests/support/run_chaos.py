@@ -27,7 +27,7 @@ from chaos.plants import PLANTS
 from chaos.run import play
 from chaos.verdict import Verdict
 
-from rewind_node.tools.local.local_cluster import interrupt_on_termination
+from rewind_cluster.util.signals import interrupt_on_termination
 
 RUN_S = 300.0  # of faults: some sixty, and a hundred thousand calls; the verdict takes another minute
 LARGER_EVERY = 5

@@ -5,7 +5,6 @@ backup logic is written as generators (`BackupSteps`), which `drive` runs to the
 """
 
 import shlex
-import signal
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -13,7 +12,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import click
 from rich.live import Live
@@ -47,6 +46,7 @@ from rewind_cluster.backups.keys import BackupKey, read_backup_keys
 from rewind_cluster.backups.repository import Repository
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.util.formatting import format_bytes, shown_time
+from rewind_cluster.util.signals import handling
 from rewind_cluster.util.terminal import escape_text
 
 TERMINAL_PROGRESS_S = 0.5
@@ -181,9 +181,19 @@ class _Terminated(BaseException):
     """SIGTERM has arrived. A run may stop at any moment, so nothing needs to be finished."""
 
 
-def _terminate(*_: object) -> NoReturn:
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # A second one must not interrupt the cleanup.
-    raise _Terminated
+@contextmanager
+def _until_terminated() -> Iterator[None]:
+    """End the block at SIGTERM. A second one does not interrupt its cleanup."""
+    is_terminated = False
+
+    def terminate(*_: object) -> None:
+        nonlocal is_terminated
+        if not is_terminated:
+            is_terminated = True
+            raise _Terminated
+
+    with suppress(_Terminated), handling(terminate, "SIGTERM"):
+        yield
 
 
 def run_repeatedly(
@@ -192,29 +202,25 @@ def run_repeatedly(
     """Back up at each interval until SIGTERM. `full` applies until the first run has succeeded."""
     printer, started_chain = Printer(options), ""
     backup: Backup | None = None
-    previous_handler = signal.signal(signal.SIGTERM, _terminate)
-    try:
-        with suppress(_Terminated), ExitStack() as connection:
-            while True:
-                next_s = time.monotonic() + every_us / 1e6
-                printer.begin()
-                if (keys := _current_keys(key_file, policy.keys, printer)) != policy.keys:
-                    policy, backup = replace(policy, keys=keys), None
-                try:
-                    if backup is None:
-                        connection.close()
-                        runtime, source = connection.enter_context(_connected(options, printer))
-                        backup = Backup(runtime, source, repository, policy, printer)
-                    drive(backup.run(full=full, resume=started_chain))
-                    full = False
-                except (BackupError, RewindError) as error:
-                    printer.error(str(error))
-                    started_chain = (backup and backup.started_chain) or started_chain
-                    backup = None  # The next run connects again, because the addresses may lead to a restored cluster.
+    with _until_terminated(), ExitStack() as connection:
+        while True:
+            next_s = time.monotonic() + every_us / 1e6
+            printer.begin()
+            if (keys := _current_keys(key_file, policy.keys, printer)) != policy.keys:
+                policy, backup = replace(policy, keys=keys), None
+            try:
+                if backup is None:
                     connection.close()
-                _sleep_until(next_s)
-    finally:
-        signal.signal(signal.SIGTERM, previous_handler)
+                    runtime, source = connection.enter_context(_connected(options, printer))
+                    backup = Backup(runtime, source, repository, policy, printer)
+                drive(backup.run(full=full, resume=started_chain))
+                full = False
+            except (BackupError, RewindError) as error:
+                printer.error(str(error))
+                started_chain = (backup and backup.started_chain) or started_chain
+                backup = None  # The next run connects again, because the addresses may lead to a restored cluster.
+                connection.close()
+            _sleep_until(next_s)
 
 
 def _current_keys(path: Path | None, previous: Sequence[BackupKey], printer: Printer) -> Sequence[BackupKey]:

@@ -1,10 +1,8 @@
 """`rewind append`, `read`, `tail`, `streams`, `marks` and `context`: the commands for events and contexts."""
 
-import signal
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, suppress
-from threading import current_thread, main_thread
+from contextlib import suppress
 from typing import IO, Any
 from uuid import UUID
 
@@ -27,6 +25,7 @@ from rewind.formats.start_positions import AFTER_FORMS, parse_after
 from rewind.tokens import make_token, parse_token
 from rewind_cluster import names
 from rewind_cluster.settings import UNITS_US
+from rewind_cluster.util.signals import handling
 from rewind_cluster.wire import UINT_MAX
 
 LAST_DEFAULT = 10
@@ -337,9 +336,7 @@ def _print_resumably(options: Options, events: Iterable[Event | None], source: S
     with suppress(InvalidArgument):  # Some reads learn only from their first answer where they start.
         printed_until = source.checkpoint
     try:
-        with ExitStack() as stack:
-            if current_thread() is main_thread() and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-                stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, interrupt))
+        with handling(interrupt, "SIGINT"):
             for event in events:
                 is_printing, checkpoint = True, source.checkpoint
                 if event is not None:

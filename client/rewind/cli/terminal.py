@@ -22,8 +22,8 @@ from rich.table import Table
 from rich.text import Text
 
 from rewind_cluster.access.keys import without_secrets
-from rewind_cluster.util.hangups import ignoring_hangups
 from rewind_cluster.util.log_writer import output_as_log, without_blocking
+from rewind_cluster.util.signals import ignoring_hangups
 from rewind_cluster.util.terminal import escape_json, escape_lines, escape_text
 
 

@@ -1,12 +1,10 @@
 """The command's side of an import from a table: its options, signals, output and exit code."""
 
 import asyncio
-import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
-from typing import Any
 
 import click
 
@@ -27,6 +25,7 @@ from rewind.cli.transfer.importer import Importer
 from rewind.errors import ContextNotFound, InvalidArgument
 from rewind.events import Context
 from rewind_cluster.util.extras import missing_extra
+from rewind_cluster.util.signals import handling
 from rewind_cluster.util.terminal import escape_error
 
 EXIT_STILL_WRITTEN = 3
@@ -154,22 +153,14 @@ async def _warn_of_groups(store: AsyncStore, named: set[str]) -> set[str]:
 def _on_signal(action: Callable[[], object]) -> Iterator[None]:
     """Run an action in the event loop at the first Ctrl-C or SIGTERM. Further ones go to the handlers before."""
     loop = asyncio.get_running_loop()
-    before: dict[signal.Signals, Any] = {}
-
-    def restore() -> None:
-        for number, handler in before.items():
-            signal.signal(number, handler)
 
     def handle(*_: object) -> None:
-        restore()
+        handlers.close()
         loop.call_soon_threadsafe(action)
 
-    with suppress(ValueError):  # Only the main thread gets signals.
-        before = {number: signal.signal(number, handle) for number in (signal.SIGINT, signal.SIGTERM)}
-    try:
+    with ExitStack() as handlers:
+        handlers.enter_context(handling(handle, "SIGINT", "SIGTERM"))
         yield
-    finally:
-        restore()
 
 
 class _Reporter:

@@ -23,11 +23,12 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.table import Table
 
+from rewind_cluster.util.signals import interrupt_on_termination
 from rewind_node.exits import NodeExit
 from rewind_node.tools.local.demo_events import write_events
 from rewind_node.tools.local.demo_histories import Comparison, Histories
 from rewind_node.tools.local.leader_loss import LeaderLoss
-from rewind_node.tools.local.local_cluster import HOST, PORTS_PER_NODE, PROGRAM, LocalCluster, interrupt_on_termination
+from rewind_node.tools.local.local_cluster import HOST, PORTS_PER_NODE, PROGRAM, LocalCluster
 from rewind_node.tools.local.parent_death import dying_with_this_process
 
 NODES = 3

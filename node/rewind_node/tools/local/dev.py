@@ -17,9 +17,10 @@ from rich.console import Console
 from rich.table import Table
 
 from rewind_cluster.util.log_writer import stream_to
+from rewind_cluster.util.signals import interrupt_on_termination
 from rewind_cluster.util.terminal import escape_text
 from rewind_node.exits import AddressUnavailableError
-from rewind_node.tools.local.local_cluster import LocalCluster, LocalNode, NodeExitedError, interrupt_on_termination
+from rewind_node.tools.local.local_cluster import LocalCluster, LocalNode, NodeExitedError
 from rewind_node.tools.local.local_gateway import LocalGateway, running_gateway
 
 RESTART_DELAY_S = 1.0

@@ -1,10 +1,10 @@
 """`rewind-node dev --memory`: a `MemoryCluster` in the foreground. It uses nothing that only Linux has."""
 
-import signal
 import time
 
 import click
 
+from rewind_cluster.util.signals import interrupt_on_termination
 from rewind_node.exits import AddressUnavailableError, NodeExit
 from rewind_node.testing import MemoryCluster
 
@@ -13,9 +13,8 @@ WATCH_INTERVAL_S = 0.1  # On Windows, Ctrl-C interrupts a sleep, but not a wait 
 
 def run_in_memory(*, partitions: int, port: int) -> int:
     """Serve until Ctrl-C or SIGTERM, and return the exit code."""
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        with _started(partitions, port) as cluster:
+        with interrupt_on_termination(), _started(partitions, port) as cluster:
             click.echo(
                 f"Rewind is up at 127.0.0.1:{port}: one node, without a dashboard.\n\n"
                 f"  In another terminal, set REWIND_SERVERS=127.0.0.1:{port}. `rewind gateway` adds HTTP.\n"
@@ -26,8 +25,6 @@ def run_in_memory(*, partitions: int, port: int) -> int:
     except KeyboardInterrupt:
         click.echo("Stopped.")
         return 0
-    finally:
-        signal.signal(signal.SIGTERM, before)
     raise NodeExit("the node has failed, and its events are lost; please report the error above")
 
 

@@ -14,6 +14,7 @@ that is outdated, or whose partition 0 has diverged, because the contexts in its
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import ClassVar
 
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import ProtocolError
@@ -44,6 +45,8 @@ class RepairHistory:
 
 class DamagedReplicas:
     """A node's corrupt replicas, by partition. The node calls `poll`, and the throttle `work`."""
+
+    needs_commit: ClassVar[bool] = True  # It is a job of the throttle.
 
     def __init__(self, state: State, load_replica: Callable[[int], None]) -> None:
         self._state = state
@@ -119,7 +122,7 @@ class DamagedReplicas:
         return bool(self._rebuilding) or any(not repair.has_ended for repair in self._state.repairs.values())
 
     @property
-    def has_work(self) -> bool:
+    def is_due(self) -> bool:
         """Whether a slice could be done now."""
         is_rebuilding = any(replica.applied < replica.raft.commit for replica in self._rebuilding)
         return is_rebuilding or any(repair.has_work for repair in self._state.repairs.values())

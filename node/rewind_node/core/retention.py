@@ -16,7 +16,7 @@ throttle runs further ones while work is left. A step that begins or ends late e
 from collections import deque
 from heapq import heappop, heappush, heapreplace
 from math import ceil
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 from rewind_cluster import feature_levels
 from rewind_cluster.cluster_map import ClusterMap
@@ -33,7 +33,7 @@ from rewind_node.storage.base.page_cache import WAITING, Waiting
 
 STEP_US = 10_000_000
 STEPS_PER_AGE = 100  # A long `max_age` has longer steps, because each watermark leads to a snapshot and a compaction.
-POLL_US = 100_000  # The node calls `work` at this interval, so steps are shortened by it in order never to be late.
+POLL_US = 100_000  # The node calls `poll` at this interval, so steps are shortened by it in order never to be late.
 CONFIRMATION_US = 2_000_000  # Partition 0's leader reports every second, so this allows for one late report.
 LAG_SHARE = 0.8  # A group is reported when it lags by this share of its context's retention.
 SLICE_LOOKUPS = 256  # A slice makes about so many lookups in the indexes, which take 5 to 10 ms.
@@ -101,11 +101,13 @@ def _key_of(step: _Step) -> tuple[int, bool]:
 class RetentionEnforcer:
     """The enforcement of retention in the partitions that this node leads.
 
-    `has_work` means that the last slice has left work that could be done at once.
+    It is a job of the throttle, which `is_due` if the last slice has left work that could be done at once.
     """
 
+    needs_commit: ClassVar[bool] = False
+
     def __init__(self, state: State) -> None:
-        self.has_work = False
+        self.is_active = self.is_due = False
         self._state = state
         self._schedules: dict[int, _Schedule] = {}  # by partition
         self._lookups_left = 0  # in this slice
@@ -113,12 +115,19 @@ class RetentionEnforcer:
         self._is_waiting = False  # A step cannot begin or end until the disk has delivered a page.
         self._lagging: dict[int, set[tuple[int, str]]] = {}  # the reported groups by partition, least recent first
         self._limits_age = 0, False  # so many changes of policies are seen, and whether a policy then limited the age
-        # The times of the last call of `work`, and of the first call after the process was last suspended.
+        # The times of the last call of `poll`, and of the first call after the process was last suspended.
         self._worked_us = self._awake_us = state.now_us
         self._clock = RetentionClock(state.store, state.now_us, state.wall_us)
         self._check_us = 0  # Warnings are next checked at this time.
 
-    def work(self) -> None:
+    def work(self, *, wait: bool) -> bool:
+        """Do a further slice if one is due and allowed, and return whether there was one."""
+        if wait or not self.is_due:
+            return False
+        self.poll()
+        return True
+
+    def poll(self) -> None:
         """Do a slice of logging the watermarks that are due; to be called at least every `POLL_US`."""
         state, cluster_map = self._state, self._state.map
         time_us = self._read_clock()
@@ -146,7 +155,7 @@ class RetentionEnforcer:
     def resume(self) -> None:
         """Continue the searches that have waited for the disk."""
         if self._is_waiting:
-            self.work()
+            self.poll()
 
     def _is_age_limited(self, cluster_map: ClusterMap) -> bool:
         if self._limits_age[0] != (count := len(cluster_map.retention_changes)):
@@ -199,7 +208,7 @@ class RetentionEnforcer:
             if self._lookups_left <= 0:
                 self._last_served = replica.partition
                 break
-        self.has_work = self._lookups_left <= 0
+        self.is_active = self.is_due = self._lookups_left <= 0
 
     def _end_deleted_contexts(self, replica: DataPartition) -> None:
         # Followers keep their place too, so that they have no long search when they begin to lead.

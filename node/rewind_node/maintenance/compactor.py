@@ -12,6 +12,7 @@ next snapshot, whose deletions may free space. One that has paused tries again a
 """
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.deletion.compaction import Compaction, is_due
@@ -40,8 +41,10 @@ class _Running:
 class Compactor:
     """The compactions of one node. One is abandoned when its replica leaves service, for example for a repair.
 
-    The object is truthy while a compaction runs. The throttle calls `poll` and `work`.
+    It is a job of the throttle.
     """
+
+    needs_commit: ClassVar[bool] = True
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -50,9 +53,11 @@ class Compactor:
         self._postponed: dict[int, _Running] = {}  # These have ended, and must be repeated.
 
     @property
-    def has_work(self) -> bool:
+    def is_due(self) -> bool:
         """Whether a compaction is in progress, and not paused."""
         return bool(self._running)
+
+    is_active = is_due
 
     @property
     def lacks_room(self) -> bool:

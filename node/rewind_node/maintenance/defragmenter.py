@@ -13,7 +13,7 @@ A *slice* is one short step of the copy. The throttle decides when the next may 
 
 from collections.abc import Collection
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, ClassVar
 
 import msgspec
 
@@ -52,7 +52,9 @@ class Note(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Defragmenter:
-    """The defragmentations of one node. The object is truthy while one runs, and `work` must then be called."""
+    """The defragmentations of one node. It is a job of the throttle."""
+
+    needs_commit: ClassVar[bool] = False
 
     def __init__(self, state: State, replica_deletion: ReplicaDeletion) -> None:
         self.lacks_room = False  # This says that the last attempt failed for lack of disk space.
@@ -72,9 +74,11 @@ class Defragmenter:
         self._compacted_times: dict[int, tuple[Replica, int, int]] = {}
 
     @property
-    def has_work(self) -> bool:
+    def is_due(self) -> bool:
         """Whether a defragmentation is in progress."""
         return self._run is not None
+
+    is_active = is_due
 
     @property
     def failure(self) -> str:
@@ -147,7 +151,7 @@ class Defragmenter:
         state, every_us, undeletable = self._state, self._every_us, self._replica_deletion.undeletable
         if self._run is not None:
             return
-        if every_us is None or not (undeletable or self._is_due(files, every_us)):
+        if every_us is None or not (undeletable or self._should_run(files, every_us)):
             self._due_us, self._awaited, self.lacks_room, self._failures = None, None, False, []
             return
         if self._due_us is None:
@@ -159,7 +163,7 @@ class Defragmenter:
         if not (is_early or is_retry_early or state.repairs or (is_compacting and self._awaits_compaction())):
             self._start()
 
-    def _is_due(self, files: Collection[FilesReport], every_us: int) -> bool:
+    def _should_run(self, files: Collection[FilesReport], every_us: int) -> bool:
         # Runs begin at least `defrag-every` apart. A last run in the future means a wrong clock, and delays nothing.
         return self._would_help(files) and not 0 <= self._state.wall_us - self._note.began_wall_us < every_us
 
@@ -203,9 +207,9 @@ class Defragmenter:
 
     # Running.
 
-    def work(self) -> bool:
+    def work(self, *, wait: bool) -> bool:
         """Do one slice, and return whether there was one. The last commits the store and switches to the new file."""
-        if self._run is None:
+        if wait or self._run is None:
             return False
         state, (run, note) = self._state, self._run
         try:

@@ -4,7 +4,7 @@ The throttle, which limits the share of a busy node's time that background work 
 Any replica serves them, but only with entries that it knows to be committed.
 """
 
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.client_messages import Code, LogIs, ReadLog
@@ -24,13 +24,15 @@ class _Read(NamedTuple):
 class LogReads:
     """The `ReadLog` requests that wait at one node: for the throttle, a commit, the disk, or a congested client."""
 
+    needs_commit: ClassVar[bool] = False
+
     def __init__(self, state: State) -> None:
         self._state = state
         self._reads: list[_Read] = []
         self._fetching: list[_Read] = []  # These of them have found their entries missing from the page cache.
 
     @property
-    def has_work(self) -> bool:
+    def is_active(self) -> bool:
         """Whether a read is waiting."""
         return bool(self._reads)
 
@@ -53,9 +55,9 @@ class LogReads:
         """Let the requests that wait for the disk try again."""
         self._fetching.clear()
 
-    def serve_one(self) -> bool:
+    def work(self, *, wait: bool) -> bool:
         """Answer the oldest request that can be answered, and return whether there was one."""
-        read = next(filter(self._can_answer, self._reads), None)
+        read = None if wait else next(filter(self._can_answer, self._reads), None)
         if read is None:
             return False
         self._reads.remove(read)

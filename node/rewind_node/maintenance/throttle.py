@@ -1,4 +1,4 @@
-"""The throttle of background work: moves and repairs of replicas, backups, compaction, defragmentation, retention.
+"""The throttle of background work: copies of replicas, and *jobs* such as repairs, backups and compaction.
 
 All of these run in *slices*: steps that are short enough for one *turn*, an iteration of the node's loop. Together they
 may take the share of a busy node's time that the setting `copy-share` gives. While none is in progress, a turn skips
@@ -8,18 +8,12 @@ A replica is copied to a learner, and both ends throttle the copy. The leader pa
 queues the Raft appends that arrive (`rewind_node.state.catch_up`), and delivers them slice by slice.
 """
 
-from typing import Protocol
+from collections.abc import Sequence
+from typing import ClassVar, Protocol
 
 from rewind_cluster.names import CONTROL
-from rewind_cluster.protocol.client_messages import ReadLog
 from rewind_cluster.raft.options import FOREVER_US
-from rewind_node.maintenance.compactor import Compactor
-from rewind_node.maintenance.defragmenter import Defragmenter
-from rewind_node.maintenance.log_reads import LogReads
-from rewind_node.maintenance.size_counter import SizeCounter
-from rewind_node.network.clients import Client
 from rewind_node.partition.replica import Replica
-from rewind_node.placement.replica_lifecycle import ReplicaDeletion
 from rewind_node.state import State
 
 BUSY_US = 500_000  # clients count as active this long, because a follower may learn of appends only with each heartbeat
@@ -28,28 +22,21 @@ COST_US_MAX = 50_000  # the most that a slice is charged; a longer turn was dela
 SMOOTHING = 8  # turns in the moving average
 
 
-class Repairs(Protocol):
-    """The repairs of a node's replicas; see `rewind_node.core.damaged_replicas`."""
+class Job(Protocol):
+    """One kind of background work. `needs_commit`: a slice's writes must be committed in its turn."""
+
+    needs_commit: ClassVar[bool]
 
     @property
     def is_active(self) -> bool:
-        """Whether any is unfinished."""
+        """Whether it is unfinished, even if it waits for something."""
 
     @property
-    def has_work(self) -> bool:
+    def is_due(self) -> bool:
         """Whether a slice could be done now."""
 
     def work(self, *, wait: bool) -> bool:
-        """Do a slice if it is allowed, and return whether there was one."""
-
-
-class Expiry(Protocol):
-    """The search for expired events; see `rewind_node.core.retention`."""
-
-    has_work: bool
-
-    def work(self) -> None:
-        """Do a slice."""
+        """Do a slice if one is due and allowed, and return whether there was one."""
 
 
 class DutyCycle:
@@ -84,19 +71,13 @@ class DutyCycle:
 
 
 class BackgroundThrottle:
-    """A node's throttle. While `active`, each turn calls `work` and ends with `turn_took`."""
+    """A node's throttle. While `active`, each turn calls `work` and ends with `turn_took`. Jobs work in their order."""
 
-    def __init__(self, state: State, replica_deletion: ReplicaDeletion, repairs: Repairs, expiry: Expiry) -> None:
+    def __init__(self, state: State, jobs: Sequence[Job]) -> None:
         self.active = False
         self.deadline_us = FOREVER_US  # when the next slice is due
-        self.compactor = Compactor(state)
-        self.defragmenter = Defragmenter(state, replica_deletion)
         self._state = state
-        self._replica_deletion = replica_deletion
-        self._repairs = repairs
-        self._expiry = expiry
-        self._log_reads = LogReads(state)
-        self._size_counter = SizeCounter(state)
+        self._jobs = jobs
         self._duty_cycle = DutyCycle(state.now_us)
         self._senders: list[Replica] = []  # leaders with learners
         self._reads = 0  # the number of reads and pushed events at the last poll
@@ -115,21 +96,7 @@ class BackgroundThrottle:
             for each in data
             if each.leading and len(each.raft.membership.members) > len(each.raft.membership.voters)
         ]
-        self.defragmenter.track_compactions()
-        self.compactor.poll()
-        self._size_counter.poll()
-        has_work = self._log_reads.has_work or self.compactor.has_work or self.defragmenter.has_work
-        has_work = has_work or self._repairs.is_active or self._expiry.has_work or self._size_counter.has_work
-        self.active = has_work or bool(self._senders or state.append_queues) or self._replica_deletion.due is not None
-
-    def queue_log_read(self, client: Client, message: ReadLog) -> None:
-        """Queue a backup's request, which is served in this turn if a slice is allowed."""
-        self._log_reads.add(client, message)
-        self.active = True
-
-    def resume(self) -> None:
-        """Let the work that has waited for the disk try again."""
-        self._log_reads.resume()
+        self.active = any(job.is_active for job in self._jobs) or bool(self._senders or state.append_queues)
 
     def _has_served(self, replicas: list[Replica]) -> bool:
         """Return whether clients have read or written since the last poll, ignoring entries of elections and moves.
@@ -154,18 +121,12 @@ class BackgroundThrottle:
     def work(self) -> bool:
         """Do a slice of each kind of work if one is allowed; return whether the store must commit in this turn."""
         wait = self._state.now_us < self._duty_cycle.next_us
-        deleting = None if wait else self._replica_deletion.due
-        if deleting is not None:
-            self._replica_deletion.delete_slice(deleting)
-        has_read = not wait and (self._log_reads.serve_one() or self._size_counter.work())
-        has_written = self.compactor.work(wait=wait) or deleting is not None
-        has_copied = not wait and self.defragmenter.work()
-        has_repaired = self._repairs.work(wait=wait)
-        if has_searched := not wait and self._expiry.has_work:
-            self._expiry.work()
-        has_moved = self._send(wait=wait) | self._receive(wait=wait)
-        self._sliced = has_written or has_read or has_copied or has_repaired or has_searched or has_moved
-        return has_written or has_repaired
+        must_commit = self._sliced = False
+        for job in self._jobs:
+            if job.work(wait=wait):
+                self._sliced, must_commit = True, must_commit or job.needs_commit
+        self._sliced |= self._send(wait=wait) | self._receive(wait=wait)
+        return must_commit
 
     def _send(self, *, wait: bool) -> bool:
         """Pause or resume the leaders' copies to learners, and return whether one sends in this turn."""
@@ -206,19 +167,10 @@ class BackgroundThrottle:
         else:
             self._duty_cycle.record_plain_turn(turn_us)
         waiting = [queue for queue in state.append_queues.values() if queue]
+        is_copy_due = waiting or any(each.raft.has_catch_up_due for each in self._senders)
         if any(queue.ends_copy for queue in waiting):
             self.deadline_us = 0
-        elif (
-            waiting
-            or self.compactor.has_work
-            or self.defragmenter.has_work
-            or self._repairs.has_work
-            or self._expiry.has_work
-            or self._size_counter.has_work
-            or self._log_reads.is_due
-            or self._replica_deletion.due is not None
-            or any(each.raft.has_catch_up_due for each in self._senders)
-        ):
+        elif is_copy_due or any(job.is_due for job in self._jobs):
             self.deadline_us = self._duty_cycle.next_us
         else:
             self.deadline_us = FOREVER_US

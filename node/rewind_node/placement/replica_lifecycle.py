@@ -7,7 +7,7 @@ records which replica it has withdrawn from service, so that a restart cannot br
 """
 
 from collections.abc import Callable, Iterable
-from typing import Protocol
+from typing import ClassVar, Protocol
 
 from rewind_cluster import feature_levels
 from rewind_cluster.bootstrap import NODES_MAX
@@ -94,8 +94,10 @@ class ReplicaDeletion:
     partition's next replica can reuse the data, unless it is corrupt. A log that turns out to differ from the leader's
     goes to `start_repair` instead, which keeps it if it has diverged.
 
-    `withdraw` takes a partition's replica out of service. The throttle calls `delete_slice` while one is `due`.
+    `withdraw` takes a partition's replica out of service. The deletion is a job of the throttle.
     """
+
+    needs_commit: ClassVar[bool] = True
 
     def __init__(self, state: State, withdraw: Callable[[int], None], start_repair: StartRepair) -> None:
         self.undeletable: set[int] = set()  # replicas with data behind a corrupt page, which a defragmentation omits
@@ -186,12 +188,23 @@ class ReplicaDeletion:
         state.log.info("a replica is no longer needed here: its data will be deleted soon", partition=partition)
 
     @property
-    def due(self) -> int | None:
-        """The partition whose data is to be deleted next, or None if no deletion is due."""
+    def is_due(self) -> bool:
+        """Whether a replica's data is to be deleted now."""
+        return self._next_partition() is not None
+
+    is_active = is_due
+
+    def _next_partition(self) -> int | None:
         return next((partition for partition, due_us in self._scheduled.items() if due_us <= self._state.now_us), None)
 
-    def delete_slice(self, partition: int) -> None:
-        """Delete a slice of a replica that is due. The caller must commit before the next slice."""
+    def work(self, *, wait: bool) -> bool:
+        """Delete a slice of a replica if that is due and allowed, and return whether there was one."""
+        if wait or (partition := self._next_partition()) is None:
+            return False
+        self._delete_slice(partition)
+        return True
+
+    def _delete_slice(self, partition: int) -> None:
         state = self._state
         self._intact.discard(partition)
         self._logs.discard(partition)

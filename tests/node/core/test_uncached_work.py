@@ -262,7 +262,7 @@ def test_an_uncached_replica_is_deleted(lab):
     eviction = Eviction(host, LOG, layout.STREAMS)
 
     host.core.replica_deletion._schedule(PARTITION, 0)
-    lab.cluster.until(lambda: host.core.replica_deletion.due is None)
+    lab.cluster.until(lambda: not host.core.replica_deletion.is_due)
 
     assert host.engine.count(LOG) == host.engine.count(layout.STREAMS) == 0
     assert_fetched(eviction)

@@ -250,7 +250,7 @@ class Run:
             for host in cluster.hosts:
                 (host.path / "runaway file").unlink()
         self.run_while_reading(SETTLING_MS)
-        cluster.until(lambda: not any(host.core.throttle.compactor.has_work for host in self.members), 120_000)
+        cluster.until(lambda: not any(host.core.compactor.is_active for host in self.members), 120_000)
 
     def restart(self):
         """Stop or kill each node, and start all again."""

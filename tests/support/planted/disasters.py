@@ -60,7 +60,7 @@ OF_BACKUPS = (
         "the backup gets a deposed leader's entries, which were never committed",
         DURABILITY,
         (
-            LogReads.serve_one,
+            LogReads.work,
             """
             - elif replica.raft.commit < message.first:
             + elif replica.raft.log.last_index < message.first:

@@ -6,6 +6,7 @@ A *recovery point* is a time up to which a backup has every event of every parti
 from rewind_cluster import feature_levels
 from rewind_cluster.planning.obstacles import level_obstacle
 from rewind_cluster.protocol.client_messages import BackupNoted, Code, NoteBackup, ReadLog
+from rewind_node.maintenance.log_reads import LogReads
 from rewind_node.maintenance.throttle import BackgroundThrottle
 from rewind_node.network.clients import Client
 from rewind_node.state import State
@@ -15,8 +16,9 @@ from rewind_node.state.disk_speed import SLOW_DISK
 class BackupRequests:
     """The handlers of `ReadLog` and `NoteBackup`."""
 
-    def __init__(self, state: State, throttle: BackgroundThrottle) -> None:
+    def __init__(self, state: State, throttle: BackgroundThrottle, log_reads: LogReads) -> None:
         self._state = state
+        self._log_reads = log_reads
         self._throttle = throttle
 
     def read_log(self, client: Client, message: ReadLog) -> None:
@@ -24,7 +26,8 @@ class BackupRequests:
         if self._state.sheds_readers(message.partition):  # A backup reaches the leader at least, for its cuts.
             self._state.outbox.fail(client, message.request, Code.NOT_READY, SLOW_DISK)
         elif self._check_level(client, message.request):
-            self._throttle.queue_log_read(client, message)
+            self._log_reads.add(client, message)
+            self._throttle.active = True  # It is served in this turn if a slice is allowed.
 
     def note_backup(self, client: Client, message: NoteBackup) -> None:
         """Store a recovery point or a problem. It has its own commit, which is cheap because reports are rare."""

@@ -82,7 +82,6 @@ from rewind_node.core.handlers.operating import limit_context, operate
 from rewind_node.core.handlers.subscriptions import Subscriptions
 from rewind_node.health.context_usage import context_table, node_usage
 from rewind_node.health.status import status
-from rewind_node.maintenance.throttle import BackgroundThrottle
 from rewind_node.network.clients import Client
 from rewind_node.network.frames import ANONYMOUS, GENERATED_ROUTE_PREFIX, Caller, Frames
 from rewind_node.partition.control_partition import Reply, listing
@@ -114,7 +113,7 @@ Handler = Callable[[Client, Any, Frames], None]
 class ClientProtocol:
     """The dispatcher of client messages, and the state of each connection."""
 
-    def __init__(self, state: State, subscriptions: Subscriptions, cuts: Cuts, throttle: BackgroundThrottle) -> None:
+    def __init__(self, state: State, subscriptions: Subscriptions, cuts: Cuts, backups: BackupRequests) -> None:
         self._state = state
         self._subscriptions = subscriptions
         self._clients: dict[bytes, Client] = {}
@@ -123,7 +122,6 @@ class ClientProtocol:
         self.administration = Administration(state)
         self.appends = AppendRequests(state, self._refuse_malformed)
         self._groups = GroupProtocol(state, self._fail)
-        backups = BackupRequests(state, throttle)
         self._handlers: dict[type[Any], Handler] = {
             Ping: self._ping,
             GetMap: self._get_map,

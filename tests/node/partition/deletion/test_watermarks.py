@@ -246,7 +246,7 @@ SCRIPTS: dict[Callable[[Script], None], tuple[Any, str, str]] = {
         "step_us = 0",
     ),
     a_leader_with_a_stale_map_expires_nothing: (
-        RetentionEnforcer.work,
+        RetentionEnforcer.poll,
         'if self._is_map_confirmed() and not state.clocks.ahead_us(""):',
         "if True:",
     ),

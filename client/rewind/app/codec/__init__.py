@@ -12,6 +12,7 @@ from uuid import UUID
 
 import msgspec
 
+from rewind.app.base.interrupts import raise_if_interrupt
 from rewind.app.base.logs import log
 from rewind.app.codec.checking import CheckReport, Findings, UnreadKeys
 from rewind.app.codec.comparison import lost_field
@@ -176,10 +177,12 @@ class Codec(Generic[E]):
         try:
             data = serialize(value, omit_unset=self._omit_unset)
         except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError) as error:
+            raise_if_interrupt(error)
             raise InvalidArgument(f"a field of {type(value).__name__} cannot be stored as JSON") from error
         try:
             copy, problem = self._decoders[name].decode(data), None
         except Exception as error:  # noqa: BLE001 - validators may raise anything
+            raise_if_interrupt(error)
             copy, problem = None, self._summary(error)
         if problem is not None or type(copy) is not type(value):
             advice = "give each field a value of its declared type" + self._omit_unset * ", and set discriminators"
@@ -210,7 +213,10 @@ class Codec(Generic[E]):
         else:
             try:
                 value: E = decoder.decode(event.data)
-            except Exception as error:  # noqa: BLE001 - validators and the functions in `old` may raise anything
+            except Exception as error:  # Validators and the functions in `old` may raise anything.
+                raise_if_interrupt(error)
+                if self._is_readable(event):  # Bad data fails each time, so this error had another cause.
+                    raise
                 reason = "it begins with a byte order mark" if event.data.startswith(BOM_UTF8) else self._summary(error)
             else:
                 if type(value) in self._names:
@@ -228,6 +234,7 @@ class Codec(Generic[E]):
         try:
             value: E | None = decoder.decode(event.data)
         except Exception as error:  # noqa: BLE001 - it may raise anything
+            raise_if_interrupt(error)
             reason += f", and its function in `repair` has raised {type(error).__name__}"
         else:
             if value is None or type(value) in self._names:
@@ -241,10 +248,13 @@ class Codec(Generic[E]):
 
     def _fits(self, event: Event) -> bool:
         """Return whether an event that was read has needed no repair."""
+        return event.type not in self._repairs or self._is_readable(event)
+
+    def _is_readable(self, event: Event) -> bool:
         try:
-            if event.type in self._repairs:
-                self._decoders[event.type].decode_unchecked(event.data)
-        except Exception:  # noqa: BLE001 - validators may raise anything
+            self._decoders[event.type].decode_unchecked(event.data)
+        except Exception as error:  # noqa: BLE001 - validators may raise anything
+            raise_if_interrupt(error)
             return False
         return True
 
@@ -307,7 +317,8 @@ class Codec(Generic[E]):
         """Return the classes that an entry of `old` or `repair` may produce."""
         try:
             classes = [how] if isinstance(how, type) else union_members(get_type_hints(how)["return"])
-        except Exception:  # noqa: BLE001 - an annotation can be any expression
+        except Exception as error:  # noqa: BLE001 - an annotation can be any expression
+            raise_if_interrupt(error)
             return list(self._names)
         classes = [cls for cls in classes if not (may_skip and cls is NoneType)]
         return classes if all(cls in self._names for cls in classes) else list(self._names)

@@ -6,7 +6,6 @@ classes have no such code, and are decoded unchecked. The others are checked unt
 
 import re
 from collections.abc import Callable
-from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from typing import Any
@@ -14,6 +13,7 @@ from weakref import WeakSet
 
 import msgspec
 
+from rewind.app.base.interrupts import ignoring_errors, raise_if_interrupt
 from rewind.app.base.logs import log
 from rewind.app.codec.comparison import Comparison
 from rewind.app.codec.fields import Field, is_model, stored_fields
@@ -76,7 +76,8 @@ class ClassDecoder:
                 _warn(self._cls, problem)
             elif again.startswith(data[:-1] + b","):
                 self._added = again[len(data) - 1 :]
-        except Exception:  # noqa: BLE001 - An event that was read is never refused, whatever its serializers raise.
+        except Exception as error:  # noqa: BLE001 - An event that was read is not refused for its serializers.
+            raise_if_interrupt(error)
             return value
         if self._cls in _warned:
             self.decode = self.decode_unchecked
@@ -127,7 +128,8 @@ class ClassDecoder:
         moved = _DATE.sub(lambda found: move(date.fromisoformat(found[0].decode())).isoformat().encode(), data)
         try:
             self.decode_unchecked(moved)
-        except Exception:  # noqa: BLE001 - validators may raise anything
+        except Exception as error:  # noqa: BLE001 - validators may raise anything
+            raise_if_interrupt(error)
             return False
         return True
 
@@ -148,7 +150,7 @@ class FunctionDecoder:
         value = self._function(self._parse(data))
         if self._checks_left > 0:
             self._checks_left -= 1
-            with suppress(Exception):
+            with ignoring_errors():
                 if varying := Comparison().changed_fields(value, self.decode_unchecked(data)):
                     problem = f"is made by a function in `{self._option}`, and its field {varying[0]} {_VARIES}"
                     _warn(type(value), problem)

@@ -4,13 +4,14 @@ pydantic and attrs are optional, so their classes are recognised by their attrib
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
 from functools import lru_cache
 from types import NoneType, UnionType
 from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_type_hints
 
 import msgspec
+
+from rewind.app.base.interrupts import ignoring_errors
 
 CLASSES_MAX = 4096  # More than an application declares. The limit is for programs that generate classes.
 
@@ -49,7 +50,7 @@ def _stored_fields(cls: Any) -> tuple[Field, ...] | None:
     if is_model(cls):
         hints = {name: info.annotation for name, info in cls.model_fields.items()}
     elif is_dataclass(cls):
-        with suppress(Exception):  # A class in `Any` is stored even if its annotations cannot be evaluated.
+        with ignoring_errors():  # A class in `Any` is stored even if its annotations cannot be evaluated.
             hints = get_type_hints(cls, include_extras=True)
     if infos := getattr(cls, "model_fields" if is_model(cls) else "__pydantic_fields__", None):
         found = [

@@ -10,11 +10,11 @@ translated at their first use, and `forget` refuses those that turn out to lead 
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from contextlib import suppress
 from functools import cached_property
 from types import NoneType
 from typing import Any, get_args, get_origin, get_type_hints
 
+from rewind.app.base.interrupts import ignoring_errors
 from rewind.app.codec.fields import field_names, is_model, stored_fields, union_members
 from rewind.app.codec.layouts import converts_keys, layout_of
 from rewind.arguments import with_client_errors
@@ -233,6 +233,6 @@ def _member_may_have(member: Any, path: str, outer: tuple[object, ...]) -> bool:
 
 
 def _annotation(cls: Any, name: str) -> Any:
-    with suppress(Exception):  # An annotation can be any expression.
+    with ignoring_errors():  # An annotation can be any expression.
         return cls.model_fields[name].annotation if is_model(cls) else get_type_hints(cls)[name]
     return Any

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from rewind.app.base.interrupts import raise_if_interrupt
 from rewind.app.codec.fields import field_names, stored_fields
 
 Place = tuple[object, ...]  # the attributes, keys and indexes that lead to a part of an object
@@ -96,7 +97,8 @@ class Probe:
     def _read(self) -> Parts | None:
         try:
             return self._observe(json.dumps(self._parsed).encode())
-        except Exception:  # noqa: BLE001 - validators may raise anything
+        except Exception as error:  # noqa: BLE001 - validators may raise anything
+            raise_if_interrupt(error)
             return None
 
 

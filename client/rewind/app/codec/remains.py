@@ -6,7 +6,6 @@ default. Any other value is either a placeholder, which some code has filled in,
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
 from functools import lru_cache
 from itertools import islice
@@ -14,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from rewind.app.base.interrupts import ignoring_errors
 from rewind.app.codec.fields import CLASSES_MAX, stored_fields
 from rewind.app.codec.probing import (
     REMOVED,
@@ -75,7 +75,7 @@ def defaults_of(cls: Any) -> dict[str, object]:
         found = dict(zip(cls.__struct_fields__[::-1], cls.__struct_defaults__[::-1], strict=False))
     for each in stored_fields(cls) or ():
         if isinstance(each.factory, type):
-            with suppress(Exception):  # It may need the other fields.
+            with ignoring_errors():  # It may need the other fields.
                 found[each.name] = each.factory()
     return found
 

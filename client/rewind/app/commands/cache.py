@@ -13,7 +13,9 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Generic, TypeVar
+from weakref import WeakValueDictionary
 
+from rewind.app.base.interrupts import raise_if_interrupt
 from rewind.app.base.runtimes import Runtime, now_s
 from rewind.app.commands.command_ids import CommandIndex
 from rewind.errors import InvalidArgument
@@ -37,7 +39,8 @@ class Frozen(Generic[S]):
         self._pickled: bytes | None = None
         try:
             self._pickled = pickle.dumps(state, pickle.HIGHEST_PROTOCOL)
-        except Exception:  # noqa: BLE001 - a class's own hooks may raise anything
+        except Exception as error:  # noqa: BLE001 - a class's own hooks may raise anything
+            raise_if_interrupt(error)
             self._state = state
         self.size = len(self._pickled) if self._pickled else math.inf
 
@@ -109,12 +112,6 @@ class Folded(Generic[S]):
         return not self.is_contended and now_s() < min(self.trusted_until_s, self.leased_until_s)
 
 
-@dataclass(slots=True)
-class _StreamLock:
-    lock: Any
-    users: int = 0
-
-
 class Cache(Generic[S]):
     """Entries of at most `capacity` bytes in total. The least recently used one is dropped first.
 
@@ -130,7 +127,8 @@ class Cache(Generic[S]):
         self._size = 0.0
         self._entries: OrderedDict[str, tuple[Folded[S], float]] = OrderedDict()  # each with its size
         self._oversized: str | None = None  # the stream of that entry, whose size counts as 0
-        self._locks: dict[str, _StreamLock] = {}
+        # Only its callers keep a lock alive, so one that an interrupt has left locked ends with them.
+        self._locks: WeakValueDictionary[str, Any] = WeakValueDictionary()
         self._mutex = threading.Lock()
 
     @asynccontextmanager
@@ -139,7 +137,8 @@ class Cache(Generic[S]):
 
         `wait_s()` returns how long to wait for a lock before it is asked again, or raises to give up.
         """
-        locks = self._use_locks(sorted(streams))  # One order for all callers prevents deadlocks.
+        with self._mutex:  # One order for all callers prevents deadlocks.
+            locks = [self._locks.setdefault(stream, self._runtime.new_lock()) for stream in sorted(streams)]
         held = []
         entries: dict[str, Folded[S]] = {}
         try:
@@ -151,26 +150,15 @@ class Cache(Generic[S]):
                 entries = {stream: self._pop(stream) for stream in streams if stream in self._entries}
             yield entries
         finally:
-            self._put(entries)
-            for lock in held:
-                lock.release()
-            self._drop_locks(streams)
-
-    def _use_locks(self, streams: Sequence[str]) -> list[Any]:
-        with self._mutex:
-            for stream in streams:
-                self._locks.setdefault(stream, _StreamLock(self._runtime.new_lock())).users += 1
-            return [self._locks[stream].lock for stream in streams]
-
-    def _drop_locks(self, streams: Sequence[str]) -> None:
-        with self._mutex:
-            for stream in streams:
-                self._locks[stream].users -= 1
-                if not self._locks[stream].users:
-                    del self._locks[stream]
+            try:
+                self._put(entries)
+            finally:
+                for lock in held:
+                    lock.release()
 
     def _pop(self, stream: str) -> Folded[S]:
-        entry, size = self._entries.pop(stream)
+        entry, size = self._entries[stream]
+        del self._entries[stream]  # After a call, such as `pop`, an interrupt could leave the size wrong.
         self._size -= size
         if stream == self._oversized:
             self._oversized = None

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from rewind.app.base.deadline import Deadline
+from rewind.app.base.interrupts import raise_if_interrupt
 from rewind.app.base.runtimes import Runtime, now_s
 from rewind.app.base.timer_events import timers_in
 from rewind.app.commands.cache import LEASE_S, TRUSTED_S, Folded, Frozen
@@ -73,6 +74,7 @@ class _Fold(Generic[S, E]):
             try:
                 self.state = self._step(self.state, event)
             except Exception as error:  # noqa: BLE001 - raised when the state is needed
+                raise_if_interrupt(error)
                 self.error = error
         if self._may_pause and now_ns() >= self._pause_ns:
             self.is_paused = bool(self._pause_ns)  # The slice begins at the first event, however late that has come.

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Mapping
 from types import NoneType, UnionType
 from typing import Any, Generic, TypeVar, Union, cast, get_args, get_origin
 
+from rewind.app.base.interrupts import raise_if_interrupt
 from rewind.app.base.logs import log
 from rewind.app.codec import Codec, Erased, Metadata, Tombstone
 from rewind.arguments import bounded
@@ -105,7 +106,8 @@ def _is_annotated_optional(evolve: Callable[..., object]) -> bool:
     """Return whether a function's annotated result includes None. One that cannot be evaluated may do so."""
     try:
         result = inspect.signature(evolve, eval_str=True).return_annotation
-    except Exception:  # noqa: BLE001 - an annotation can be any expression
+    except Exception as error:  # noqa: BLE001 - an annotation can be any expression
+        raise_if_interrupt(error)
         return True
     result = getattr(result, "__value__", result)  # of a `type` statement
     return get_origin(result) in (Union, UnionType) and NoneType in get_args(result)

@@ -12,6 +12,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from rewind.app.base.interrupts import raise_if_interrupt
 from rewind.app.codec import Codec, Erased, UndecodableEvent
 from rewind.app.codec.fields import field_names
 from rewind.app.codec.layouts import layout_of
@@ -102,7 +103,8 @@ class Ownership:
             for owner, ids in self._ids[name].items():
                 pairs = zip(whole, map(attrgetter(owner), values), strict=True)
                 found += [event for event, person in pairs if type(person) not in _PLAIN or person in ids]
-        except Exception:  # noqa: BLE001 - `names_person` reports it, without quoting the data.
+        except Exception as error:  # noqa: BLE001 - `names_person` reports it, without quoting the data.
+            raise_if_interrupt(error)
             return events
         return found
 

@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import Any, Generic, TypeVar
 
 from rewind.app.base.deadline import Deadline
+from rewind.app.base.interrupts import raise_if_interrupt
 from rewind.app.base.runtimes import resolve
 from rewind.app.base.timer_events import Timer
 from rewind.app.codec import Metadata
@@ -92,6 +93,7 @@ class QueryCommand(Generic[S, E]):
         try:
             await self._runtime.consume(reader, take)
         except Exception as error:
+            raise_if_interrupt(error)
             if self._may_lag and not isinstance(error, DeadlineExceeded):  # The failing event may have been deleted.
                 return None
             raise
@@ -103,7 +105,8 @@ class QueryCommand(Generic[S, E]):
     async def _decide(self, decide: Callable[[S], object], state: S, reader: Any) -> Outcome[S, E] | None:
         try:
             events, values, state = self._draft(check_list("the decision", decide(Frozen(state).copy())), state)
-        except Exception:
+        except Exception as error:
+            raise_if_interrupt(error)
             if await self._confirm(reader):
                 raise
             return None

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from rewind.app.base.deadline import REQUEST_MIN_S
+from rewind.app.base.interrupts import raise_if_interrupt
 from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import Blocking, Runtime, now_s, resolve
 from rewind.app.codec import Codec, Tombstone
@@ -154,6 +155,7 @@ class ProjectionWorker(Runner):
                     self._runtime.forget_cancellations()
                     await self._checkpoint.check_handler(tx)
             except Exception as error:
+                raise_if_interrupt(error)
                 self._runtime.forget_cancellations()
                 if self._checkpoint.can_roll_back and is_outage(error):
                     raise
@@ -172,6 +174,7 @@ class ProjectionWorker(Runner):
         try:
             await self._runtime.isolate(call())  # Its failed `TaskGroup` must not mark this task as cancelled.
         except (Exception, asyncio.CancelledError) as error:  # The batch is committed, so there is nothing to retry.
+            raise_if_interrupt(error)
             if not isinstance(error, Exception) and self._runtime.is_cancelled():
                 raise  # Otherwise the hook has only awaited something else that was cancelled.
             text = "after_commit of projection %r has failed, and is not called again for this batch: %s"
@@ -247,6 +250,7 @@ class ProjectionWorker(Runner):
             if reading.is_answer and (is_converted or _is_behind(reading.stored, token)):
                 why_frozen = self._checkpoint.why_frozen()
         except Exception as error:  # noqa: BLE001 - the database may come back in time
+            raise_if_interrupt(error)
             cause = error
         if cause and self._is_permanent(cause):
             raise cause
@@ -268,6 +272,7 @@ class ProjectionWorker(Runner):
             except RewindError:
                 raise
             except Exception as error:
+                raise_if_interrupt(error)
                 if not isinstance(error, LockedError) or now_s() >= deadline_s:
                     text = f"the checkpoint of projection {self.name!r} cannot be read: {first_line(error)}"
                     raise Unavailable(text) from error

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from itertools import count
 from typing import NamedTuple
 
+from rewind.app.base.interrupts import raise_if_interrupt
 from rewind.app.base.runtimes import Runtime, now_s
 
 # `wait_for` asks the database at growing intervals, because the runner may be in another process.
@@ -63,6 +64,7 @@ class SharedPoll:
         try:
             await poll()
         except Exception as error:  # noqa: BLE001 - each caller decides whether it is permanent
+            raise_if_interrupt(error)
             self._latest = Reading(self._number, error=error)
 
     async def record(self, read: Callable[[], Awaitable[str | None]]) -> str:

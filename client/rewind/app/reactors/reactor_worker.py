@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from rewind.app.base.deadline import retry_pause_s
+from rewind.app.base.interrupts import raise_if_interrupt
 from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import now_s, resolve
 from rewind.app.base.spans import in_span
@@ -257,6 +258,7 @@ class ReactorWorker:
             postpone(delivery, 0)
             raise
         except Exception as error:  # noqa: BLE001 - logged and retried
+            raise_if_interrupt(error)
             return self._fail(delivery, error)
         return None
 

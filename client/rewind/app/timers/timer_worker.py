@@ -17,6 +17,7 @@ from os import PathLike
 from typing import Any, NamedTuple
 
 from rewind.app.base.deadline import retry_pause_s
+from rewind.app.base.interrupts import raise_if_interrupt
 from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import now_s
 from rewind.app.base.spans import in_span, span_opener
@@ -244,6 +245,7 @@ class TimerWorker(Runner):
                 cause = await self._listing_of(row) if row.at_us <= turn.now_us else None
                 not_fired = await in_span(self._runtime, cause, self._execute(turn, row.stream, own))
             except Exception as error:
+                raise_if_interrupt(error)
                 is_foreign = error is not turn.handler_error
                 if row.at_us > turn.now_us or (is_foreign and isinstance(error, _PERMANENT)):
                     raise  # The store has failed, and not this timer.

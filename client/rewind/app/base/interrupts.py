@@ -1,0 +1,37 @@
+"""Interrupts: the exceptions of signal handlers, such as Celery's soft time limit, which can come at any point.
+
+Their class is an ordinary `Exception`. So a clause that blames an exception on an event or a database, or goes on
+without it, first calls `raise_if_interrupt`.
+"""
+
+import inspect
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+
+def is_interrupt(error: BaseException) -> bool:
+    """Return whether an exception comes from a signal handler, which has its caller's frame as an argument."""
+    for frame, _ in traceback.walk_tb(error.__traceback__ and error.__traceback__.tb_next):
+        names, rest, _, values = inspect.getargvalues(frame)
+        others = values.get(rest or "")
+        arguments = *map(values.get, names), *(others if type(others) is tuple else ())
+        if frame.f_back and any(each is frame.f_back for each in arguments):
+            return True
+    return False
+
+
+def raise_if_interrupt(error: BaseException) -> None:
+    """Raise an exception if it is an interrupt, or its cause if a library has wrapped one."""
+    for each in error, error.__cause__:
+        if each is not None and is_interrupt(each):
+            raise each from None
+
+
+@contextmanager
+def ignoring_errors() -> Iterator[None]:
+    """Suppress each `Exception` that is no interrupt."""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - it is for code that may raise anything
+        raise_if_interrupt(error)

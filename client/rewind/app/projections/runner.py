@@ -9,10 +9,10 @@ import logging
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from rewind.app.base.interrupts import ignoring_errors, raise_if_interrupt
 from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import Runtime, now_s, resolve
 from rewind.app.projections.checkpoints.base import (
@@ -129,6 +129,7 @@ class Runner(ABC):
         try:
             await self._runtime.isolate(self.prepare())
         except Exception as error:
+            raise_if_interrupt(error)
             if self._is_permanent(error):
                 raise
 
@@ -159,6 +160,7 @@ class Runner(ABC):
                 async with self._checkpoint.kept_open():
                     await self._outwait_locks(self._follow, is_run=True)
             except Exception as error:
+                raise_if_interrupt(error)
                 pause_s = min(2 * pause_s, RETRY_MAX_S) if self.error else POLL_S
                 self.error = error
                 text = describe(error) if isinstance(error, RewindError) else first_line(error)
@@ -180,7 +182,7 @@ class Runner(ABC):
         end_s, check_s, before = now_s() + seconds, 0.0, ""
         while not self.is_stopping and now_s() < end_s:
             if now_s() >= check_s:
-                with suppress(Exception):  # The retry reports what is wrong with the database.
+                with ignoring_errors():  # The retry reports what is wrong with the database.
                     stored = await self._checkpoint.read() or ""
                     if before and not _includes(stored, before):
                         return

@@ -10,6 +10,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcon
 from dataclasses import dataclass
 from typing import Any
 
+from rewind.app.base.interrupts import is_interrupt
 from rewind.app.base.runtimes import Asyncio, Runtime, now_s, resolve
 from rewind.app.projections.databases import BUSY_PAUSE_S, Memory
 from rewind.errors import InvalidArgument
@@ -161,7 +162,9 @@ class MemoryCheckpoint(Checkpoint):
                 yield update
             except BaseException as error:
                 interrupted = InvalidArgument(f"projection {self.name!r} was interrupted in a batch: rebuild it")
-                self._content.failure = error if isinstance(error, Exception) else interrupted
+                self._content.failure = (
+                    error if isinstance(error, Exception) and not is_interrupt(error) else interrupted
+                )
                 raise
             self._content.rows[self.name] = update.checkpoint, self._selection
 

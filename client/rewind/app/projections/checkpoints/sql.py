@@ -12,6 +12,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, a
 from typing import Any
 from uuid import uuid4
 
+from rewind.app.base.interrupts import ignoring_errors, raise_if_interrupt
 from rewind.app.base.logs import log
 from rewind.app.base.runtimes import Asyncio, Runtime, now_s, resolve
 from rewind.app.projections.checkpoints import drivers
@@ -96,7 +97,8 @@ class SqlCheckpoint(Checkpoint):
             await self._prepare(is_loss_safe=is_loss_safe)
         except (InvalidArgument, LockedError):
             raise
-        except Exception:  # noqa: BLE001 - PostgreSQL may refuse one of two concurrent creations
+        except Exception as error:  # noqa: BLE001 - PostgreSQL may refuse one of two concurrent creations
+            raise_if_interrupt(error)
             await self._prepare(is_loss_safe=is_loss_safe)
 
     async def _prepare(self, *, is_loss_safe: bool) -> None:
@@ -133,7 +135,7 @@ class SqlCheckpoint(Checkpoint):
 
     async def _is_empty(self) -> bool:
         """Return whether the database surely holds no read model."""
-        with suppress(Exception):  # for example, a table that this user may not read
+        with ignoring_errors():  # for example, a table that this user may not read
             for name, quoted in await self._commit(_TABLES[self._dialect]):
                 if not name.startswith(_TOOL_TABLES) and await self._commit(f"SELECT 1 FROM {quoted} LIMIT 1"):  # noqa: S608
                     return False
@@ -190,6 +192,7 @@ class SqlCheckpoint(Checkpoint):
         except LockedError:
             raise
         except Exception as error:
+            raise_if_interrupt(error)
             if drivers.is_missing_savepoint(error):
                 await self._commit(_LOCK)  # A rollback has removed the mark, and a commit may have followed.
             if (stored := await self.read()) is None:  # The read raises the real cause if a handler has committed.
@@ -217,6 +220,7 @@ class SqlCheckpoint(Checkpoint):
             try:
                 await self._execute(tx, _RELEASE)
             except Exception as error:
+                raise_if_interrupt(error)
                 if drivers.is_outage(error):
                     raise
                 text = "the transaction ended in `clear`, which must not commit or call `executescript`: rebuild again"

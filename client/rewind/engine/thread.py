@@ -276,6 +276,8 @@ class Engine(OwnedEngine):
         self._is_woken = True
         try:
             self._wake_writer.send(b"\0")
+        except TimeoutError:  # The socket never waits, so this comes from a signal handler.
+            raise
         except OSError:
             return  # the thread is awake already, or has exited
 

@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 REACQUIRE_S = 5.0  # An interrupt can leave gevent's lock taken but without an owner, and then nobody releases it.
 
+_UNFINISHED = ("PENDING", "RUNNING")  # states of a `Future`
+
 T = TypeVar("T")
 
 
@@ -46,11 +48,10 @@ class InterruptibleFuture(Future[T]):
 
     def completes_within(self, timeout_s: float) -> bool:
         """Wait for the outcome, and return whether it has come. `concurrent.futures.wait` is not safe to interrupt."""
-        try:
-            Future.exception(self, timeout_s)
-        except TimeoutError:
-            return False
-        return True
+        with self._condition:  # Catching the `TimeoutError` of `exception` would also catch a signal handler's.
+            if self._state in _UNFINISHED:
+                self._condition.wait(timeout_s)
+            return self._state not in _UNFINISHED
 
 
 def wait_for_all(futures: Iterable[InterruptibleFuture[Any]], timeout_s: float) -> None:

@@ -68,6 +68,22 @@ def test_two_clusters_know_nothing_of_each_other(store: rewind.Store) -> None:
         assert (store.version("order-0"), asyncio.run(version(other.url))) == (1, 0)
 
 
+@pytest.mark.slow
+def test_a_store_whose_cluster_was_replaced_is_told_to_connect_again() -> None:
+    with MemoryCluster(partitions=1) as first:
+        store = rewind.connect(first.url)
+    with MemoryCluster(partitions=1, port=int(first.url.rpartition(":")[2])), store:
+        text = ""
+        while "belongs to cluster" not in text:
+            with pytest.raises(rewind.DeadlineExceeded) as failure:
+                store.version("order-1", timeout=SHORT_S)
+            text = str(failure.value)
+
+        assert ("connect again" in text, "--advertise" in text) == (True, False)
+        with rewind.connect(first.url) as again:
+            assert again.append("order-1", PLACED).version == 1
+
+
 def test_it_leaves_no_thread_no_socket_and_no_output(capfd: pytest.CaptureFixture[str]) -> None:
     threads, sockets = set(threading.enumerate()), set(psutil.Process().net_connections())
 

@@ -296,7 +296,8 @@ class Connections:
             return states
         reason = f"no leader of partition {partition} is within reach; {states}"
         advertised = self._routing.addresses.get(leader)
-        if advertised is None:
+        is_replaced = any(each.refusal_code == "cluster" and not each.ready for each in self.by_address.values())
+        if advertised is None or is_replaced:
             return reason
         name = self._routing.name(leader)
         return (

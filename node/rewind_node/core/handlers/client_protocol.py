@@ -296,7 +296,10 @@ class ClientProtocol:
             self._refuse(route, "version", SUPERSEDED.format(message.cluster_id, state.cluster_id))
         elif message.cluster_id and message.cluster_id != state.cluster_id:
             other = message.cluster_id[:CLUSTER_ID_SHOWN_MAX]
-            text = f"this node belongs to cluster {state.cluster_id}, not {other}; check the addresses"
+            text = (
+                f"this node belongs to cluster {state.cluster_id}, not {other}; check the addresses, or if the cluster "
+                "was replaced, as by a restart of `rewind-node dev --memory`, connect again"
+            )
             self._refuse(route, "cluster", text)
         elif len(self._clients) >= CLIENTS_MAX and route not in self._clients:
             self._refuse(route, "overloaded", f"this node has {CLIENTS_MAX} clients, which is its limit; retry later")

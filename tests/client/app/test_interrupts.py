@@ -191,6 +191,21 @@ def test_an_error_that_does_not_come_again_is_not_blamed_on_the_event(store):
     assert codec.decode(event) == Added(1)
 
 
+def test_an_interrupt_that_pydantic_hides_is_neither_blamed_on_a_field_nor_ignored(store):
+    class Written(Paid):
+        @pydantic.field_serializer("name")
+        def write(self, name):
+            return expire() if next(calls) in (0, 4) else name
+
+    calls, codec = count(), Codec(Written)
+
+    with pytest.raises(ValueError, match="TimeLimitError"):
+        codec.encode(Written(customer=7))
+    store.append("s", codec.encode(Written(customer=7)))
+    with pytest.raises(ValueError, match="TimeLimitError"):
+        codec.decode(next(store.read("s")))
+
+
 def test_an_interrupted_decision_is_not_repeated_on_a_newer_state(store):
     commands = commands_on(store)
     commands.execute("s", add(1))

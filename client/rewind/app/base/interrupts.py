@@ -6,7 +6,7 @@ without it, first calls `raise_if_interrupt`.
 
 import inspect
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 
@@ -26,6 +26,16 @@ def raise_if_interrupt(error: BaseException) -> None:
     for each in error, error.__cause__:
         if each is not None and is_interrupt(each):
             raise each from None
+
+
+def succeeds(function: Callable[..., object], *arguments: object, **options: object) -> bool:
+    """Return whether a call raises nothing. An interrupt is passed on."""
+    try:
+        function(*arguments, **options)
+    except Exception as error:  # noqa: BLE001 - it is for code that may raise anything
+        raise_if_interrupt(error)
+        return False
+    return True
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from uuid import UUID
 
 import msgspec
 
-from rewind.app.base.interrupts import raise_if_interrupt
+from rewind.app.base.interrupts import raise_if_interrupt, succeeds
 from rewind.app.base.logs import log
 from rewind.app.codec.checking import CheckReport, Findings, UnreadKeys
 from rewind.app.codec.comparison import lost_field
@@ -20,7 +20,7 @@ from rewind.app.codec.decoders import ClassDecoder, FunctionDecoder
 from rewind.app.codec.fields import field_names, union_members
 from rewind.app.codec.layouts import layout_of
 from rewind.app.codec.personal import Personal, PersonalFields, overlap
-from rewind.app.codec.serialization import serialize
+from rewind.app.codec.serialization import serialize, why_unstorable
 from rewind.app.codec.tagging import Tagger
 from rewind.arguments import bounded, check_flag, check_type
 from rewind.errors import InvalidArgument, RewindError
@@ -156,7 +156,7 @@ class Codec(Generic[E]):
         if not isinstance(repair, Mapping) or not all(
             callable(each) and not inspect.iscoroutinefunction(each) for each in repair.values()
         ):
-            raise InvalidArgument("`repair` must give plain functions, as in {Paid: fix} or {Paid: lambda data: None}")
+            raise InvalidArgument("`repair` must give plain functions, as in {Paid: fix}")
         if unknown := [key for key in repair if key not in self._readers and key not in self._names]:
             raise InvalidArgument(f"`repair` names {unknown[0]!r}, which is no class or stored name that is read")
         by_class = {name: repair[how] for name, how in self._readers.items() if isinstance(how, type) and how in repair}
@@ -177,15 +177,17 @@ class Codec(Generic[E]):
         try:
             data = serialize(value, omit_unset=self._omit_unset)
         except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError) as error:
-            raise_if_interrupt(error)
-            raise InvalidArgument(f"a field of {type(value).__name__} cannot be stored as JSON") from error
+            if succeeds(serialize, value, omit_unset=self._omit_unset):  # pydantic hides an interrupt in its error.
+                raise
+            raise InvalidArgument(why_unstorable(value)) from error
         try:
             copy, problem = self._decoders[name].decode(data), None
         except Exception as error:  # noqa: BLE001 - validators may raise anything
             raise_if_interrupt(error)
             copy, problem = None, self._summary(error)
         if problem is not None or type(copy) is not type(value):
-            advice = "give each field a value of its declared type" + self._omit_unset * ", and set discriminators"
+            advice = "give each field a value of its declared type, and declare no subclass of dict, list or set"
+            advice += self._omit_unset * ", and set discriminators"
             raise _UnreadableEvent(
                 stream, version, name, f"cannot be read back ({problem or 'another class'}): {advice}"
             )
@@ -251,12 +253,7 @@ class Codec(Generic[E]):
         return event.type not in self._repairs or self._is_readable(event)
 
     def _is_readable(self, event: Event) -> bool:
-        try:
-            self._decoders[event.type].decode_unchecked(event.data)
-        except Exception as error:  # noqa: BLE001 - validators may raise anything
-            raise_if_interrupt(error)
-            return False
-        return True
+        return succeeds(self._decoders[event.type].decode_unchecked, event.data)
 
     def _is_skipped(self, event: Event) -> bool:
         """Return whether `decode` returns None for an event that was read."""

@@ -31,7 +31,8 @@ class Finding:
 
     def __str__(self) -> str:
         others = f" and {self.count - 1} more" if self.count > 1 else ""
-        return f"event {self.version} of stream {self.stream!r}{others}, of type {self.type!r}, {self.problem}"
+        advice = f": if that is on purpose, give ignore={[f'{self.type}.{self.key}']}" if self.key else ""
+        return f"event {self.version} of stream {self.stream!r}{others}, of type {self.type!r}, {self.problem}{advice}"
 
 
 @dataclass(frozen=True)

@@ -17,6 +17,7 @@ from uuid import UUID
 import msgspec
 
 from rewind.app.codec.fields import Field, is_model, stored_fields
+from rewind.app.codec.id_types import is_id_type, plain_id
 
 Rivals = tuple[type, ...]
 
@@ -72,7 +73,16 @@ class Comparison:
             if isinstance(value if is_record else copy, rivals):
                 return False
             return self._is_kept(value, copy) if is_record else self._is_held(value, copy)
-        return self._is_same_plain(_plain(value), _plain(copy), rivals)
+        return self._is_same_id(value, copy) and self._is_same_plain(_plain(value), _plain(copy), rivals)
+
+    def _is_same_id(self, value: Any, copy: Any) -> bool:
+        """Return False if both are of ID types, and differ in their class or in an attribute, which is not stored."""
+        if not (is_id_type(type(value)) and is_id_type(type(copy))):
+            return True
+        attributes = getattr(copy, "__dict__", {})
+        return type(value) is type(copy) and all(
+            self.is_same(getattr(value, k, None), v) for k, v in attributes.items()
+        )
 
     def _is_same_plain(self, value: Any, copy: Any, rivals: Rivals) -> bool:
         if isinstance(value, Mapping) and isinstance(copy, Mapping):
@@ -193,7 +203,7 @@ def _column(records: Collection[Any], name: str) -> list[Any]:
 def _plain(value: Any) -> Any:
     if isinstance(value, Enum):
         return value.value
-    return value.get_secret_value() if hasattr(value, "get_secret_value") else value
+    return value.get_secret_value() if hasattr(value, "get_secret_value") else plain_id(value)
 
 
 def _by_key(record: Any, parsed: Any) -> Any:

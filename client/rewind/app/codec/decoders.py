@@ -8,15 +8,17 @@ import re
 from collections.abc import Callable
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from typing import Any
+from functools import partial
+from typing import Any, get_type_hints
 from weakref import WeakSet
 
 import msgspec
 
-from rewind.app.base.interrupts import ignoring_errors, raise_if_interrupt
+from rewind.app.base.interrupts import ignoring_errors, raise_if_interrupt, succeeds
 from rewind.app.base.logs import log
 from rewind.app.codec.comparison import Comparison
 from rewind.app.codec.fields import Field, is_model, stored_fields
+from rewind.app.codec.id_types import read_id
 from rewind.app.codec.serialization import quiet_serializer
 from rewind.app.codec.user_code import inspect_class, reads_clock
 from rewind.errors import InvalidArgument
@@ -37,6 +39,7 @@ _EXPIRES = (
 )
 _DATE = re.compile(rb'(?<=")(?:19|2\d)\d\d-(?:0[1-9]|1[0-2])-[0-3]\d(?=["T ])')
 _parse = msgspec.json.Decoder(float_hook=Decimal).decode
+_decoder = partial(msgspec.json.Decoder, dec_hook=read_id)
 _warned: WeakSet[type] = WeakSet()
 
 
@@ -47,9 +50,9 @@ class ClassDecoder:
         self.decode: Callable[[bytes], Any] = self._decode_first
         self._cls = cls
         try:
-            self.decode_unchecked = cls.model_validate_json if is_model(cls) else msgspec.json.Decoder(cls).decode
+            self.decode_unchecked = cls.model_validate_json if is_model(cls) else _decoder(cls).decode
         except (TypeError, NameError) as error:
-            raise InvalidArgument(f"{cls.__name__} cannot be read from JSON: {error}") from None
+            raise InvalidArgument(_why_unreadable(cls, error)) from None
         self._serialize = quiet_serializer(cls)
         self._added = b"}"  # the JSON of the fields that were added at the class's end, once they have been checked
         self._reads_clock = False
@@ -65,7 +68,7 @@ class ClassDecoder:
         return self.decode(data)
 
     def _decode_checked(self, data: bytes) -> Any:
-        value = self.decode_unchecked(data)
+        value, again = self.decode_unchecked(data), None
         try:
             again = self._serialize(value)
             if self._reads_clock and self._expires(data):
@@ -76,8 +79,10 @@ class ClassDecoder:
                 _warn(self._cls, problem)
             elif again.startswith(data[:-1] + b","):
                 self._added = again[len(data) - 1 :]
-        except Exception as error:  # noqa: BLE001 - An event that was read is not refused for its serializers.
+        except Exception as error:  # An event that was read is never refused, whatever its serializers raise.
             raise_if_interrupt(error)
+            if again is None and succeeds(self._serialize, value):  # pydantic hides an interrupt in its own error.
+                raise
             return value
         if self._cls in _warned:
             self.decode = self.decode_unchecked
@@ -126,12 +131,7 @@ class ClassDecoder:
 
     def _accepts(self, data: bytes, move: Callable[[date], date]) -> bool:
         moved = _DATE.sub(lambda found: move(date.fromisoformat(found[0].decode())).isoformat().encode(), data)
-        try:
-            self.decode_unchecked(moved)
-        except Exception as error:  # noqa: BLE001 - validators may raise anything
-            raise_if_interrupt(error)
-            return False
-        return True
+        return succeeds(self.decode_unchecked, moved)
 
 
 class FunctionDecoder:
@@ -159,6 +159,16 @@ class FunctionDecoder:
     def decode_unchecked(self, data: bytes) -> Any:
         """Do the same without warnings."""
         return self._function(self._parse(data))
+
+
+def _why_unreadable(cls: type, error: Exception) -> str:
+    if isinstance(error, TypeError):
+        with ignoring_errors():  # An annotation can be any expression.
+            hints = get_type_hints(cls, include_extras=True)
+            name = next(each.name for each in stored_fields(cls) or () if not succeeds(_decoder, hints[each.name]))
+            advice = "For a union of classes, use msgspec structs with a `tag`. Or make the event a pydantic model"
+            return f"field {name} of {cls.__name__} cannot be read from JSON: {error}. {advice}"
+    return f"{cls.__name__} cannot be read from JSON: {error}"
 
 
 def _parse_or_keep(data: bytes) -> Any:

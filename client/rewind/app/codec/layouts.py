@@ -12,6 +12,7 @@ from typing import Any
 import msgspec.inspect
 
 from rewind.app.codec.fields import CLASSES_MAX
+from rewind.app.codec.id_types import is_id_type
 from rewind.app.codec.user_code import nodes_in, schema_of
 
 _RECORDS = msgspec.inspect.StructType, msgspec.inspect.DataclassType, msgspec.inspect.TypedDictType
@@ -58,7 +59,7 @@ class Layout:
     def _add_msgspec(self, schema: Any) -> list[Any]:
         """Add a schema's own forms, and return the schemas of its further ones."""
         if isinstance(schema, msgspec.inspect.AnyType | msgspec.inspect.RawType | msgspec.inspect.CustomType):
-            self.is_open = True
+            self.is_open |= not is_id_type(getattr(schema, "cls", None))
         elif hasattr(schema, "value_type"):
             self.values.append(Slot("", set(), schema.value_type, {}))
         elif isinstance(schema, _RECORDS) and not getattr(schema, "array_like", False):

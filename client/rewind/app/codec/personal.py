@@ -136,6 +136,15 @@ class PersonalFields:
                     found[owner] = f"{_no_field(cls, field)}: correct it, or list a former key under {name!r}"
         return found
 
+    def types_of(self, owner: str) -> list[tuple[type, Any]]:
+        """Return each class that has an owner, with each type that it declares for the owner's IDs."""
+        return [(cls, each) for cls in self._classes if _has(cls, owner) for each in _id_types(_annotation(cls, owner))]
+
+    @property
+    def has_undeclared_ids(self) -> bool:
+        """Whether an event may be stored with an ID that no class would accept."""
+        return bool(self._repaired) or not all(isinstance(each, type) for each in self._readers.values())
+
     def paths_of(self, field: str) -> set[str]:
         """Return the paths under which any class stores a field."""
         return {path for cls in self._classes for path in layout_of(cls).paths_of(field)} or {field}
@@ -230,6 +239,19 @@ def _member_may_have(member: Any, path: str, outer: tuple[object, ...]) -> bool:
         is_field = any(each.name == name for each in stored_fields(cls) or ())
         return has_keys and is_field and _may_have(_annotation(cls, name), rest)
     return not (issubclass(cls, Mapping) and get_args(member)) or _may_have(get_args(member)[-1], rest)
+
+
+def _id_types(annotation: Any) -> list[Any]:
+    found = []
+    for member in union_members(annotation):
+        if hasattr(member, "__supertype__"):  # of a `NewType`
+            found += _id_types(member.__supertype__)
+        elif get_origin(member) in (list, tuple, set, frozenset, Sequence, AbstractSet):
+            items = get_args(member) or [Any]
+            found += [each for item in items for each in union_members(getattr(item, "__supertype__", item))]
+        else:
+            found.append(get_origin(member) or member)
+    return [each for each in found if each not in (NoneType, ...)]
 
 
 def _annotation(cls: Any, name: str) -> Any:

@@ -16,6 +16,7 @@ import msgspec
 
 from rewind.app.base.interrupts import raise_if_interrupt
 from rewind.app.codec.fields import field_names, stored_fields
+from rewind.app.codec.id_types import plain_id
 
 Place = tuple[object, ...]  # the attributes, keys and indexes that lead to a part of an object
 Parts = dict[Place, str]
@@ -41,7 +42,7 @@ def parse(data: bytes) -> Any:
 def parts_of(value: Any, place: Place = ()) -> Iterator[tuple[Place, str]]:
     """Yield each plain value within an object as text, and the class of each object that has parts."""
     value = value.get_secret_value() if hasattr(value, "get_secret_value") else value
-    value = value.value if isinstance(value, Enum) else value
+    value = value.value if isinstance(value, Enum) else plain_id(value)
     inner: Any
     if names := field_names(type(value)) or [each.name for each in stored_fields(type(value)) or ()]:
         inner = {name: getattr(value, name, None) for name in names} | (getattr(value, "model_extra", None) or {})
@@ -56,7 +57,7 @@ def parts_of(value: Any, place: Place = ()) -> Iterator[tuple[Place, str]]:
         return
     yield place, f"<{type(value).__name__}>"
     for key, each in inner.items():
-        yield from parts_of(each, (*place, key))
+        yield from parts_of(each, (*place, plain_id(key)))
 
 
 class Probe:

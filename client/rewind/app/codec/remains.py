@@ -15,6 +15,7 @@ import msgspec
 
 from rewind.app.base.interrupts import ignoring_errors
 from rewind.app.codec.fields import CLASSES_MAX, stored_fields
+from rewind.app.codec.id_types import plain_id
 from rewind.app.codec.probing import (
     REMOVED,
     Member,
@@ -54,7 +55,7 @@ def values_at(value: Any, path: str) -> Iterator[object]:
 
 
 def _text(key: object) -> str:
-    return str(getattr(key, "value", key))
+    return str(getattr(plain_id(key), "value", plain_id(key)))
 
 
 def is_default(cls: type, name: str, value: object) -> bool:

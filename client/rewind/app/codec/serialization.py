@@ -7,9 +7,13 @@ from typing import Any
 
 import msgspec
 
+from rewind.app.base.interrupts import succeeds
 from rewind.app.codec.comparison import ATOMS, Comparison
 from rewind.app.codec.fields import is_model, stored_fields
+from rewind.app.codec.id_types import is_id_type, plain_id
 from rewind.app.codec.user_code import reads_clock
+
+DEPTH_MAX = 16  # An error names a path of at most so many steps, because an object may contain itself.
 
 
 def serialize(value: Any, *, omit_unset: bool) -> bytes:
@@ -31,11 +35,39 @@ def quiet_serializer(cls: Any) -> Callable[[Any], bytes]:
     return lambda value: cls.__pydantic_serializer__.to_json(value, by_alias=True, round_trip=True, warnings=False)
 
 
-# Tools that freeze the time return subclasses of `date` and `datetime`, which msgspec passes to this hook.
-def _encode_other(value: object) -> str:
-    if not isinstance(value, date):
+def why_unstorable(event: Any) -> str:
+    """Return which field of an event `serialize` fails at, and the way out."""
+    value, names, advice = event, [], "make the event a pydantic model, which stores more types"
+    if is_model(type(event)):
+        advice = "give the field a serializer and a validator"
+        for name in type(event).model_fields:
+            if not names and not succeeds(event.model_dump_json, include={name}, warnings=False):
+                value, names = getattr(event, name), [name]
+    for _ in range(0 if names else DEPTH_MAX):
+        if not (bad := next((part for part in _parts(value) if not succeeds(_encode, part[1])), None)):
+            break
+        value, names = bad[1], [*names, bad[0]]
+    field = f"field {path}" if (path := ".".join(filter(None, names))) else "a field"
+    return (
+        f"{field} of {type(event).__name__} cannot be stored as JSON, because of a value of type "
+        f"{type(value).__name__}: store that as a valid text, a number or a dataclass, or {advice}"
+    )
+
+
+def _parts(value: Any) -> list[tuple[str, object]]:
+    """Return what msgspec stores of a value, with the names of fields. The keys of dictionaries are data."""
+    if isinstance(value, dict | list | tuple | set | frozenset):
+        return [("", each) for each in (*value, *(value.values() if isinstance(value, dict) else ()))]
+    fields = None if is_model(type(value)) else stored_fields(type(value))
+    return [(field.name, getattr(value, field.name, None)) for field in fields or ()]
+
+
+def _encode_other(value: object) -> object:
+    if isinstance(value, date):  # Tools that freeze the time return subclasses of `date` and `datetime`.
+        return value.isoformat()
+    if not is_id_type(type(value)):
         raise TypeError(f"objects of type {type(value).__name__} are not supported")
-    return value.isoformat()
+    return plain_id(value)
 
 
 _encode = msgspec.json.Encoder(enc_hook=_encode_other).encode

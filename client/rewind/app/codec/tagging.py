@@ -10,6 +10,8 @@ from enum import Enum
 from uuid import UUID
 
 from rewind.app.base.logs import log
+from rewind.app.codec.fields import is_model
+from rewind.app.codec.id_types import plain_id
 from rewind.errors import InvalidArgument
 from rewind.queries import Match
 
@@ -30,12 +32,11 @@ class Tagger:
         """Return the tags of an object with this stored name."""
         if not (labels := self._labels[name]):
             return ()
-        return tuple(
-            {tag: None for field, label in labels.items() for tag in self.tags_for(label, getattr(value, field))}
-        )
+        found = (self.tags_for(label, getattr(value, field), type(value)) for field, label in labels.items())
+        return tuple({tag: None for tags in found for tag in tags})
 
-    def tags_for(self, label: str, value: object) -> list[str]:
-        """Return the tags for one field's value."""
+    def tags_for(self, label: str, value: object, cls: type = object) -> list[str]:
+        """Return the tags for one field's value. The ID types of a pydantic model `cls` give their own text."""
         if type(value) in (int, str):
             return [f"{label}:{value}"]
         items = value if isinstance(value, list | tuple | set | frozenset) else [value]
@@ -44,7 +45,7 @@ class Tagger:
         plain = [item.value if isinstance(item, Enum) else item for item in items if item is not None]
         if any(isinstance(item, datetime) and item.utcoffset() != timedelta(0) for item in plain):
             self._warn_of_time(label)
-        return sorted(f"{label}:{item}" for item in plain)
+        return sorted(f"{label}:{item}" for item in (plain if is_model(cls) else map(plain_id, plain)))
 
     def check_query(self, query: Sequence[Match]) -> None:
         """Warn if a match selects no event that this codec writes, or if the query names a class in vain."""

@@ -15,6 +15,7 @@ from typing import Any
 
 from rewind.app.base.runtimes import Runtime, resolve
 from rewind.app.codec import Codec, UndecodableEvent
+from rewind.app.codec.id_types import plain_id
 from rewind.app.codec.personal import overlap
 from rewind.app.codec.probing import parts_of
 from rewind.app.codec.remains import is_stored, values_at
@@ -53,10 +54,12 @@ class Forgetting:
             raise InvalidArgument(f"give each person as an argument: a tag that begins with {' or '.join(labels)}")
         if not isinstance(skip, Iterable) or isinstance(skip, str):
             raise InvalidArgument('skip must list streams, such as ["order-1"]')
-        self._persons = set(persons)
+        self._persons = set(map(plain_id, persons))
         self._prefix = check_prefix(prefix)
         self._skipped = set(map(check_stream, bounded("skip", skip)))
         self._ownership = Ownership(codec, self._persons)
+        for person in sorted(self._persons):
+            self._ownership.check_spelling(person)
         self._checks: dict[tuple[str, type], tuple[dict[str, str], dict[str, str]]] = {}
         self._placeholders: set[tuple[object, ...]] = set()  # values that were found not to be stored
         self._checkpoint: str | None = None
@@ -188,8 +191,8 @@ class Forgetting:
             if not fields or fits(rest) or (not fits(event) and (value is not None or decode(event) is None)):
                 return value
         decode(event)  # If it is unreadable anyway, that is the error.
-        reason = f"could not be read without {', '.join(fields)}, so it keeps them: give those fields a default"
-        raise _refusal(event, reason)
+        reason = f"could not be read without {', '.join(fields)}, so it keeps them"
+        raise _refusal(event, f"{reason}: give those fields a default, and let validators accept it")
 
     def _check_others_stay(self, event: Event, whole: object, rest: object, others: Collection[str]) -> None:
         """Refuse an erasure that would also take a stored field of these other owners."""

@@ -12,14 +12,16 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from rewind.app.base.interrupts import raise_if_interrupt
+from rewind.app.base.interrupts import raise_if_interrupt, succeeds
 from rewind.app.codec import Codec, Erased, UndecodableEvent
-from rewind.app.codec.fields import field_names
+from rewind.app.codec.fields import field_names, is_model
+from rewind.app.codec.id_types import is_id_type, parse_id
 from rewind.app.codec.layouts import layout_of
 from rewind.app.codec.probing import parse
 from rewind.app.codec.remains import defaults_of, is_default, is_stored
 from rewind.errors import InvalidArgument
 from rewind.events import Event
+from rewind_cluster.names import CONTROL_CHARACTER, shown
 
 UNKNOWN = ""  # stands for the tag of somebody who cannot be told
 UNREAD = object()
@@ -67,6 +69,22 @@ class Ownership:
         ids = [each.removeprefix(f"{label}:") for each in persons for label in personal.labels.values()]
         self._has_id = _search_for([*ids, "\\"])
         self._has_tag = _search_for(persons)
+
+    def check_spelling(self, person: str) -> None:
+        """Refuse a tag that no owner of the declared types has, because the result would be that of a forgotten one."""
+        spellings: set[str] = set()
+        is_any_text_possible = self._personal.has_undeclared_ids
+        for owner, label in self._personal.labels.items():
+            if person.startswith(f"{label}:"):
+                text = CONTROL_CHARACTER.sub("", person.removeprefix(f"{label}:"))
+                for cls, declared in self._personal.types_of(owner):
+                    if succeeds(parse_id, declared, text):
+                        spellings.update(self._tagger.tags_for(label, parse_id(declared, text), cls))
+                    is_any_text_possible |= is_model(cls) and is_id_type(declared)
+        # Beside the right spelling, another one may find the JSON of a foreign writer.
+        if self._persons.isdisjoint(spellings) and (spellings or not is_any_text_possible):
+            advice = f"give {min(spellings)!r}" if spellings else "give an ID of the type that the owner's field has"
+            raise InvalidArgument(f"the codec writes no tag {shown(person)}, so nobody would be found: {advice}")
 
     def candidates_in(self, name: str, events: list[Event]) -> Iterator[Event]:
         """Yield those events of one type that may name a person. It sees all of history, so built-ins do the work."""
@@ -156,7 +174,7 @@ class Ownership:
     def _is_missing(self, event: Event, value: Any, owner: str) -> bool:
         """Return whether an owner whose value is not under its key has it from no other key either."""
         person = getattr(value, owner)
-        tags = self._tagger.tags_for(self._personal.labels[owner], person)
+        tags = self._tagger.tags_for(self._personal.labels[owner], person, type(value))
         if not tags or is_default(type(value), owner, person):
             return True
         is_passed_over = owner in self.owners.get(event.type, ()) and self._persons.isdisjoint(tags)
@@ -178,7 +196,7 @@ class Ownership:
         if value is None:
             return self._in_json(event, event.tags)
         return {
-            owner: self._tagger.tags_for(labels[owner], person)
+            owner: self._tagger.tags_for(labels[owner], person, type(value))
             for owner in (*owners, *self._by_repair.get(event.type, ()))
             if (person := getattr(value, owner, _ABSENT)) is not _ABSENT
         }

@@ -14,6 +14,7 @@ from uuid import UUID
 
 import msgspec
 import pydantic
+from app_examples.id_types import Key, Name, Number
 from long_runs import scaled
 
 from rewind import Event, InvalidArgument
@@ -35,6 +36,8 @@ SCALARS = {
     timedelta: [timedelta(days=400, microseconds=1)],
     Side: list(Side),
 }
+ID_TYPES = {Name: [Name(""), Name("7")], Number: [Number(0), Number(-7)], Key: [Key(int=1), Key(int=2**100)]}
+PLAIN = {Name: str.__str__, Number: int, Key: lambda key: UUID(int=key.int)}
 
 
 class Declared(NamedTuple):
@@ -55,6 +58,7 @@ class Generator:
         self.random = Random(seed)
         self.is_pydantic = seed % 2
         self.is_array_like = seed % 10 == 0  # A union cannot mix both forms.
+        self.scalars = SCALARS if self.is_pydantic else SCALARS | ID_TYPES
         self.count = 0
 
     def declared(self, depth):
@@ -63,8 +67,8 @@ class Generator:
             ["scalar", "record", "record", "list", "dict", "optional", "union", "set"][: 1 + 7 * bool(depth)]
         )
         if kind in ("scalar", "set"):
-            cls = random.choice([each for each in SCALARS if kind == "scalar" or each is not float])
-            make = partial(random.choice, SCALARS[cls])
+            cls = random.choice([each for each in self.scalars if kind == "scalar" or each is not float])
+            make = partial(random.choice, self.scalars[cls])
             return (
                 Declared(cls, make)
                 if kind == "scalar"
@@ -78,8 +82,9 @@ class Generator:
         if kind == "list":
             return Declared(list[inner], lambda: [make() for _ in range(random.randrange(3))])
         if kind == "dict":
-            key = random.choice([int, str, UUID])
-            return Declared(dict[key, inner], lambda: {each: make() for each in SCALARS[key][: random.randrange(3)]})
+            key = random.choice([each for each in self.scalars if each in (int, str, UUID, *ID_TYPES)])
+            keys = self.scalars[key]
+            return Declared(dict[key, inner], lambda: {each: make() for each in keys[: random.randrange(3)]})
         return Declared(inner | None, lambda: random.choice([make(), None]))
 
     def union(self, depth):
@@ -159,7 +164,7 @@ def described(value):
         return f"dict({[(described(key), described(item)) for key, item in value.items()]})"
     if cls in (list, frozenset):
         return f"{cls.__name__}({(list if cls is list else sorted)(map(described, value))})"
-    return f"{cls.__name__}({value})"
+    return f"{cls.__name__}({PLAIN.get(cls, unchanged)(value)})"
 
 
 def through_the_library(value):
@@ -168,7 +173,8 @@ def through_the_library(value):
     if isinstance(value, pydantic.BaseModel):
         data, decode = value.model_dump_json(by_alias=True, round_trip=True).encode(), cls.model_validate_json
     else:
-        data, decode = msgspec.json.encode(value), partial(msgspec.json.decode, type=cls)
+        data = msgspec.json.encode(value, enc_hook=lambda each: PLAIN[type(each)](each))
+        decode = partial(msgspec.json.decode, type=cls, dec_hook=lambda kind, stored: kind(stored))
     try:
         return data, described(decode(data)) == described(value)
     except ValueError:

@@ -1,4 +1,4 @@
-"""`forget` and `check` on generated classes of all three libraries, with aliases, nesting and old types."""
+"""`forget` and `check` on generated classes of all three libraries, with aliases, nesting, ID types and old types."""
 
 import json
 from collections.abc import Sequence
@@ -6,10 +6,12 @@ from dataclasses import field, make_dataclass
 from itertools import count
 from types import new_class
 from typing import Annotated, Generic, NewType, TypeVar
+from uuid import UUID
 
 import msgspec
 import pydantic
 import pytest
+from app_examples.id_types import Key, Name, Number
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from long_runs import scaled
@@ -31,6 +33,13 @@ WRAPPERS = {  # the annotation around a record, the value around its object, and
     "annotated": (lambda cls: Annotated[cls, "note"], lambda value: value, ""),
     "alias": (lambda cls: TypeAliasType(f"Alias{next(NUMBERS)}", cls), lambda value: value, ""),
 }
+OWNERS = {  # Each type of an owner makes the plain value for a number.
+    int: int,
+    Number: int,
+    Name: "c-{}".format,
+    Key: lambda number: str(UUID(int=number)),
+}
+SECRETS = [(str, "PRIVATE"), (int, 4711), (list[str], ["PRIVATE"]), (Name, Name("PRIVATE")), (Number, Number(4711))]
 KINDS = {  # The first three of each can be an event.
     "msgspec": ("struct", "dataclass", "pydantic dataclass", "typed dict", "generic struct"),
     "pydantic": ("model", "aliased model", "model", "dataclass", "pydantic dataclass", "typed dict", "generic model"),
@@ -62,35 +71,39 @@ def record(kind, rename, name, annotation, plain):
 
 @st.composite
 def events(draw):
-    """Return an event's class, a function that makes its object, and the path of its personal field."""
+    """Return an event's class, a function that makes its object, its personal field's path, and its owner's type."""
     library = draw(st.sampled_from(sorted(KINDS)))
     wrappers = [each for each in WRAPPERS if each != "alias" or library == "pydantic"]
-    kind, secret = draw(st.sampled_from([(str, "PRIVATE"), (int, 4711), (list[str], ["PRIVATE"])]))
+    has_id_types = library == "msgspec" and draw(st.booleans())  # pydantic would need their schemas.
+    owner = draw(st.sampled_from(list(OWNERS))) if has_id_types else int
+    kind, secret = draw(st.sampled_from(SECRETS[: None if has_id_types else 3]))
     annotation, value, path, name = kind, secret, "", "last_name"
     depth = draw(st.integers(0, 3))
     for level in range(depth, -1, -1):
         rename = draw(st.sampled_from([None, to_camel, to_pascal]))
-        plain = {"kept_note": str} | ({} if level else {"customer_id": int})
+        plain = {"kept_note": str} | ({} if level else {"customer_id": owner})
         kinds = KINDS[library][: None if level else 3]
-        if library == "msgspec" and level < depth:  # pydantic cannot hold a struct.
+        if library == "msgspec" and (level < depth or has_id_types):  # pydantic cannot hold a struct.
             kinds = [each for each in kinds if "pydantic" not in each]
         cls = record(draw(st.sampled_from(kinds)), rename, name, annotation, plain)
         arguments, path = {name: value, "kept_note": "KEPT"}, f"{name}.{path}"
         if level:
             annotate, wrap, step = WRAPPERS[draw(st.sampled_from(wrappers))]
             annotation, value, path, name = annotate(cls), wrap(cls(**arguments)), step + path, "inner_part"
-    return cls, lambda customer: cls(customer_id=customer, **arguments), path.rstrip(".")
+    return cls, lambda customer: cls(customer_id=owner(customer), **arguments), path.rstrip("."), owner
 
 
 @pytest.mark.slow
 @settings(max_examples=scaled(120), deadline=None, suppress_health_check=list(HealthCheck), report_multiple_bugs=False)
 @given(events(), st.sampled_from(["current", "renamed", "converted", "unlisted"]))
 def test_a_declared_value_is_erased_or_refused_and_all_else_stays(store, event, age):
-    (cls, make, path), prefix = event, f"{{{next(NUMBERS)}}}"
+    (cls, make, path, owner), prefix = event, f"{{{next(NUMBERS)}}}"
+    id_of = OWNERS[owner]
+    person = f"customer:{id_of(7)}"
     plain = Codec(cls)
     personal, old = {cls: {path: "customer_id"}}, {"Old": cls}
     if age in ("converted", "unlisted"):  # An old event has the new one's JSON, and the value under a key of its own.
-        template = plain.encode(make(7)).data.decode()
+        template = plain.encode(make(id_of(7))).data.decode()
         secret = "4711" if "4711" in template else '"PRIVATE"'
 
         def convert(data):
@@ -102,12 +115,14 @@ def test_a_declared_value_is_erased_or_refused_and_all_else_stays(store, event, 
     codec = Codec(cls, tags={"customer_id": "customer"}, old=old, personal=personal)
     commands = Commands(store, codec, tuple, lambda state, value: (*state, value))
     for customer in (7, 8):
-        new = codec.encode(make(customer))
+        new = codec.encode(make(id_of(customer)))
         store.append(f"{prefix}{customer}", NewEvent("Old", new.data) if age == "renamed" else new)
     before = [event.data for event in store.read(f"{prefix}8")]
 
     assert codec.check(store.read_all(prefix=prefix))
-    commands.forget("customer:7", prefix=prefix)
+    store.append(other := f"other{prefix}", NewEvent(new.type, new.data[:-1] + b',"extra":1}'))
+    assert [each.key for each in codec.check(store.read(other)).unread] == ["extra"]
+    commands.forget(person, prefix=prefix)
 
     stored, tombstone = store.read(f"{prefix}7")
     erased = [stored.data.decode()]
@@ -116,9 +131,9 @@ def test_a_declared_value_is_erased_or_refused_and_all_else_stays(store, event, 
     assert [event.data for event in store.read(f"{prefix}8")] == before
     assert [codec.decode(tombstone).covers(1, path), plain.decode(tombstone).covers(1, "kept_note")] == [True, False]
     if age in ("converted", "unlisted"):
-        store.append(f"{prefix}old", NewEvent("Old", b'{"id":7,"who":%b}' % secret.encode()))
+        store.append(f"{prefix}old", NewEvent("Old", f'{{"id":{json.dumps(id_of(7))},"who":{secret}}}'.encode()))
         if age == "unlisted":
             with pytest.raises(UndecodableEvent, match="stored value"):
-                commands.forget("customer:7", prefix=prefix)
+                commands.forget(person, prefix=prefix)
         else:
-            assert commands.forget("customer:7", prefix=prefix)[f"{prefix}old"].matched == {"who": 1}
+            assert commands.forget(person, prefix=prefix)[f"{prefix}old"].matched == {"who": 1}

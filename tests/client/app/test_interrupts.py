@@ -219,8 +219,10 @@ def test_an_interrupt_ends_run_and_spoils_a_memory_without_being_raised_again(st
     database, memory = sqlite(tmp_path / "view.db", LOG), Memory(list)
 
     for begin in database, memory:
+        view = Projection(store, "p", CODEC, begin, expire)
         with pytest.raises(TimeLimitError):
-            Projection(store, "p", CODEC, begin, expire).run()
+            view.run()
+        assert view.error is None
 
     Projection(store, "p", CODEC, database, record).catch_up()
     assert logged(database) == stored(store)

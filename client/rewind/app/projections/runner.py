@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
-from rewind.app.base.interrupts import ignoring_errors, raise_if_interrupt
+from rewind.app.base.interrupts import ignoring_errors, is_interrupt, raise_if_interrupt
 from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import Runtime, now_s, resolve
 from rewind.app.projections.checkpoints.base import (
@@ -129,7 +129,6 @@ class Runner(ABC):
         try:
             await self._runtime.isolate(self.prepare())
         except Exception as error:
-            raise_if_interrupt(error)
             if self._is_permanent(error):
                 raise
 
@@ -160,7 +159,7 @@ class Runner(ABC):
                 async with self._checkpoint.kept_open():
                     await self._outwait_locks(self._follow, is_run=True)
             except Exception as error:
-                raise_if_interrupt(error)
+                raise_if_interrupt(error)  # If it were kept in `error`, each `wait_for` would raise it again.
                 pause_s = min(2 * pause_s, RETRY_MAX_S) if self.error else POLL_S
                 self.error = error
                 text = describe(error) if isinstance(error, RewindError) else first_line(error)
@@ -175,7 +174,7 @@ class Runner(ABC):
     def _is_permanent(self, error: Exception) -> bool:
         if isinstance(error, ProjectionFailed):
             return not self._checkpoint.can_roll_back
-        return isinstance(error, RewindError) and not error.retriable
+        return is_interrupt(error) or (isinstance(error, RewindError) and not error.retriable)
 
     async def _pause(self, seconds: float) -> None:
         """Wait before a retry, but not beyond a stop or a rebuild."""

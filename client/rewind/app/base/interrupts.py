@@ -1,7 +1,7 @@
 """Interrupts: the exceptions of signal handlers, such as Celery's soft time limit, which can come at any point.
 
 Their class is an ordinary `Exception`. So a clause that blames an exception on an event or a database, or goes on
-without it, first calls `raise_if_interrupt`.
+without it, first passes an interrupt on.
 """
 
 import inspect
@@ -22,20 +22,17 @@ def is_interrupt(error: BaseException) -> bool:
 
 
 def raise_if_interrupt(error: BaseException) -> None:
-    """Raise an exception if it is an interrupt, or its cause if a library has wrapped one."""
-    for each in error, error.__cause__:
-        if each is not None and is_interrupt(each):
-            raise each from None
+    """Raise an exception if it is an interrupt."""
+    if is_interrupt(error):
+        raise error
 
 
 def succeeds(function: Callable[..., object], *arguments: object, **options: object) -> bool:
     """Return whether a call raises nothing. An interrupt is passed on."""
-    try:
+    with ignoring_errors():
         function(*arguments, **options)
-    except Exception as error:  # noqa: BLE001 - it is for code that may raise anything
-        raise_if_interrupt(error)
-        return False
-    return True
+        return True
+    return False
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from uuid import UUID
 
 import msgspec
 
-from rewind.app.base.interrupts import raise_if_interrupt, succeeds
+from rewind.app.base.interrupts import ignoring_errors, is_interrupt, raise_if_interrupt, succeeds
 from rewind.app.base.logs import log
 from rewind.app.codec.checking import CheckReport, Findings, UnreadKeys
 from rewind.app.codec.comparison import lost_field
@@ -186,8 +186,8 @@ class Codec(Generic[E]):
             raise_if_interrupt(error)
             copy, problem = None, self._summary(error)
         if problem is not None or type(copy) is not type(value):
-            advice = "give each field a value of its declared type, and declare no subclass of dict, list or set"
-            advice += self._omit_unset * ", and set discriminators"
+            advice = "give each field a value of its declared type, let an ID's class accept its stored value, "
+            advice += "and declare no subclass of dict, list or set" + self._omit_unset * ", and set discriminators"
             raise _UnreadableEvent(
                 stream, version, name, f"cannot be read back ({problem or 'another class'}): {advice}"
             )
@@ -216,8 +216,7 @@ class Codec(Generic[E]):
             try:
                 value: E = decoder.decode(event.data)
             except Exception as error:  # Validators and the functions in `old` may raise anything.
-                raise_if_interrupt(error)
-                if self._is_readable(event):  # Bad data fails each time, so this error had another cause.
+                if is_interrupt(error) or succeeds(decoder.decode_unchecked, event.data):  # Bad data fails each time.
                     raise
                 reason = "it begins with a byte order mark" if event.data.startswith(BOM_UTF8) else self._summary(error)
             else:
@@ -250,10 +249,7 @@ class Codec(Generic[E]):
 
     def _fits(self, event: Event) -> bool:
         """Return whether an event that was read has needed no repair."""
-        return event.type not in self._repairs or self._is_readable(event)
-
-    def _is_readable(self, event: Event) -> bool:
-        return succeeds(self._decoders[event.type].decode_unchecked, event.data)
+        return event.type not in self._repairs or succeeds(self._decoders[event.type].decode_unchecked, event.data)
 
     def _is_skipped(self, event: Event) -> bool:
         """Return whether `decode` returns None for an event that was read."""
@@ -312,13 +308,11 @@ class Codec(Generic[E]):
 
     def _results_of(self, how: Callable[..., object], *, may_skip: bool = False) -> list[type]:
         """Return the classes that an entry of `old` or `repair` may produce."""
-        try:
+        with ignoring_errors():  # An annotation can be any expression.
             classes = [how] if isinstance(how, type) else union_members(get_type_hints(how)["return"])
-        except Exception as error:  # noqa: BLE001 - an annotation can be any expression
-            raise_if_interrupt(error)
-            return list(self._names)
-        classes = [cls for cls in classes if not (may_skip and cls is NoneType)]
-        return classes if all(cls in self._names for cls in classes) else list(self._names)
+            classes = [cls for cls in classes if not (may_skip and cls is NoneType)]
+            return classes if all(cls in self._names for cls in classes) else list(self._names)
+        return list(self._names)
 
     def _name_of(self, cls: type) -> str:
         if cls not in self._names:

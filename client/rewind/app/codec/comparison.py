@@ -73,16 +73,11 @@ class Comparison:
             if isinstance(value if is_record else copy, rivals):
                 return False
             return self._is_kept(value, copy) if is_record else self._is_held(value, copy)
-        return self._is_same_id(value, copy) and self._is_same_plain(_plain(value), _plain(copy), rivals)
-
-    def _is_same_id(self, value: Any, copy: Any) -> bool:
-        """Return False if both are of ID types, and differ in their class or in an attribute, which is not stored."""
-        if not (is_id_type(type(value)) and is_id_type(type(copy))):
-            return True
-        attributes = getattr(copy, "__dict__", {})
-        return type(value) is type(copy) and all(
-            self.is_same(getattr(value, k, None), v) for k, v in attributes.items()
-        )
+        is_kept = True
+        if is_id_type(type(value)) and is_id_type(type(copy)):  # Neither its class nor its attributes are stored.
+            own = getattr(copy, "__dict__", {})
+            is_kept = type(value) is type(copy) and all(self.is_same(getattr(value, k, None), own[k]) for k in own)
+        return is_kept and self._is_same_plain(_plain(value), _plain(copy), rivals)
 
     def _is_same_plain(self, value: Any, copy: Any, rivals: Rivals) -> bool:
         if isinstance(value, Mapping) and isinstance(copy, Mapping):

@@ -14,7 +14,7 @@ from weakref import WeakSet
 
 import msgspec
 
-from rewind.app.base.interrupts import ignoring_errors, raise_if_interrupt, succeeds
+from rewind.app.base.interrupts import ignoring_errors, is_interrupt, succeeds
 from rewind.app.base.logs import log
 from rewind.app.codec.comparison import Comparison
 from rewind.app.codec.fields import Field, is_model, stored_fields
@@ -80,9 +80,8 @@ class ClassDecoder:
             elif again.startswith(data[:-1] + b","):
                 self._added = again[len(data) - 1 :]
         except Exception as error:  # An event that was read is never refused, whatever its serializers raise.
-            raise_if_interrupt(error)
-            if again is None and succeeds(self._serialize, value):  # pydantic hides an interrupt in its own error.
-                raise
+            if is_interrupt(error) or (again is None and succeeds(self._serialize, value)):
+                raise  # pydantic hides an interrupt in an error of its own.
             return value
         if self._cls in _warned:
             self.decode = self.decode_unchecked
@@ -162,12 +161,11 @@ class FunctionDecoder:
 
 
 def _why_unreadable(cls: type, error: Exception) -> str:
-    if isinstance(error, TypeError):
-        with ignoring_errors():  # An annotation can be any expression.
-            hints = get_type_hints(cls, include_extras=True)
-            name = next(each.name for each in stored_fields(cls) or () if not succeeds(_decoder, hints[each.name]))
-            advice = "For a union of classes, use msgspec structs with a `tag`. Or make the event a pydantic model"
-            return f"field {name} of {cls.__name__} cannot be read from JSON: {error}. {advice}"
+    with ignoring_errors():  # An annotation may name what does not exist.
+        hints = get_type_hints(cls, include_extras=True)
+        name = next(each.name for each in stored_fields(cls) or () if not succeeds(_decoder, hints[each.name]))
+        advice = "in a union of classes use structs with a `tag`, or make the event a pydantic model"
+        return f"field {name} of {cls.__name__} cannot be read from JSON ({error}): {advice}"
     return f"{cls.__name__} cannot be read from JSON: {error}"
 
 

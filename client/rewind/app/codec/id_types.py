@@ -1,16 +1,16 @@
 """ID types: an application's subclasses of `str`, `int` and `UUID`. They are stored as their plain values."""
 
+from contextlib import suppress
 from enum import Enum
 from typing import Any, get_origin
 from uuid import UUID
 
-_BASES = str, int, UUID
-_BUILT_IN = frozenset({*_BASES, bool})
+_BASES = str, int, UUID, bool
 
 
 def is_id_type(cls: object) -> bool:
     """Return whether a class is an ID type."""
-    return isinstance(cls, type) and issubclass(cls, _BASES) and cls not in _BUILT_IN and not issubclass(cls, Enum)
+    return isinstance(cls, type) and issubclass(cls, _BASES) and cls not in _BASES and not issubclass(cls, Enum)
 
 
 def plain_id(value: Any) -> Any:
@@ -32,9 +32,8 @@ def parse_id(cls: Any, text: str) -> object:
 def read_id(annotation: Any, stored: Any) -> Any:
     """Return parsed JSON as an ID of a declared type. If it is none, return it unchanged, for msgspec to refuse."""
     cls = get_origin(annotation) or annotation
-    if not is_id_type(cls):
-        return stored
-    if issubclass(cls, int):  # The key of a dictionary is stored as a text.
-        is_number = type(stored) is int or (type(stored) is str and str(int(stored)) == stored)
-        return cls(int(stored)) if is_number else stored
-    return cls(stored) if type(stored) is str else stored
+    if is_id_type(cls) and issubclass(cls, int):  # The key of a dictionary is stored as a text.
+        return cls(int(stored)) if type(stored) in (int, str) and str(int(stored)) == str(stored) else stored
+    with suppress(AttributeError):  # A constructor that wants another type may raise it. msgspec then names the field.
+        return cls(stored) if is_id_type(cls) and type(stored) is str else stored
+    return stored

@@ -8,7 +8,7 @@ translated at their first use, and `forget` refuses those that turn out to lead 
 """
 
 import inspect
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from functools import cached_property
 from types import NoneType
@@ -46,6 +46,8 @@ class PersonalFields:
         self._readers, self._results, self._repaired, self._tags = readers, results, repaired, tags
         self._classes = {each for each in readers.values() if isinstance(each, type)}
         self._converted = [name for name, each in readers.items() if each and not isinstance(each, type)]
+        # Whether an event may be stored with an ID that no class would accept.
+        self.has_undeclared_ids = bool(repaired) or not all(isinstance(each, type) for each in readers.values())
         self._check_declarations()
         untranslated = self._owners(lambda _, field: [field]).values()
         self.labels = {owner: tags[owner] for owners in untranslated for owner in owners.values()}
@@ -139,11 +141,6 @@ class PersonalFields:
     def types_of(self, owner: str) -> list[tuple[type, Any]]:
         """Return each class that has an owner, with each type that it declares for the owner's IDs."""
         return [(cls, each) for cls in self._classes if _has(cls, owner) for each in _id_types(_annotation(cls, owner))]
-
-    @property
-    def has_undeclared_ids(self) -> bool:
-        """Whether an event may be stored with an ID that no class would accept."""
-        return bool(self._repaired) or not all(isinstance(each, type) for each in self._readers.values())
 
     def paths_of(self, field: str) -> set[str]:
         """Return the paths under which any class stores a field."""
@@ -241,17 +238,14 @@ def _member_may_have(member: Any, path: str, outer: tuple[object, ...]) -> bool:
     return not (issubclass(cls, Mapping) and get_args(member)) or _may_have(get_args(member)[-1], rest)
 
 
-def _id_types(annotation: Any) -> list[Any]:
-    found = []
+def _id_types(annotation: Any, *, is_item: bool = False) -> Iterator[Any]:
     for member in union_members(annotation):
         if hasattr(member, "__supertype__"):  # of a `NewType`
-            found += _id_types(member.__supertype__)
-        elif get_origin(member) in (list, tuple, set, frozenset, Sequence, AbstractSet):
-            items = get_args(member) or [Any]
-            found += [each for item in items for each in union_members(getattr(item, "__supertype__", item))]
-        else:
-            found.append(get_origin(member) or member)
-    return [each for each in found if each not in (NoneType, ...)]
+            yield from _id_types(member.__supertype__, is_item=is_item)
+        elif not is_item and get_origin(member) in (list, tuple, set, frozenset, Sequence, AbstractSet):
+            yield from (each for item in get_args(member) or [Any] for each in _id_types(item, is_item=True))
+        elif member not in (NoneType, ...):
+            yield get_origin(member) or member
 
 
 def _annotation(cls: Any, name: str) -> Any:

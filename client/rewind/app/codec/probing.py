@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from rewind.app.base.interrupts import raise_if_interrupt
+from rewind.app.base.interrupts import ignoring_errors
 from rewind.app.codec.fields import field_names, stored_fields
 from rewind.app.codec.id_types import plain_id
 
@@ -96,11 +96,9 @@ class Probe:
         return parts
 
     def _read(self) -> Parts | None:
-        try:
+        with ignoring_errors():  # Validators may raise anything.
             return self._observe(json.dumps(self._parsed).encode())
-        except Exception as error:  # noqa: BLE001 - validators may raise anything
-            raise_if_interrupt(error)
-            return None
+        return None
 
 
 def members_of(parsed: Any) -> Iterator[Member]:

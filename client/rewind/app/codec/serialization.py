@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from datetime import date
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -13,7 +14,8 @@ from rewind.app.codec.fields import is_model, stored_fields
 from rewind.app.codec.id_types import is_id_type, plain_id
 from rewind.app.codec.user_code import reads_clock
 
-DEPTH_MAX = 16  # An error names a path of at most so many steps, because an object may contain itself.
+PATH_LENGTH_MAX = 100  # An error's path ends here, because an object may contain itself.
+_ARRAYS = list, tuple, set, frozenset
 
 
 def serialize(value: Any, *, omit_unset: bool) -> bytes:
@@ -36,30 +38,20 @@ def quiet_serializer(cls: Any) -> Callable[[Any], bytes]:
 
 
 def why_unstorable(event: Any) -> str:
-    """Return which field of an event `serialize` fails at, and the way out."""
-    value, names, advice = event, [], "make the event a pydantic model, which stores more types"
-    if is_model(type(event)):
-        advice = "give the field a serializer and a validator"
-        for name in type(event).model_fields:
-            if not names and not succeeds(event.model_dump_json, include={name}, warnings=False):
-                value, names = getattr(event, name), [name]
-    for _ in range(0 if names else DEPTH_MAX):
-        if not (bad := next((part for part in _parts(value) if not succeeds(_encode, part[1])), None)):
+    """Return which field of an event `serialize` fails at, and the way out. Keys are data, and so are not named."""
+    value, path, advice = event, "", "make the event a pydantic model, which stores more types"
+    if is_model(cls := type(event)):
+        dump = partial(event.model_dump_json, warnings=False)
+        path = next((name for name in cls.model_fields if not succeeds(dump, include={name})), "model_extra")
+        value, advice = getattr(event, path), "give the field a serializer and a validator"
+    while not is_model(cls) and not is_model(type(value)) and len(path) < PATH_LENGTH_MAX:
+        items = [*value, *value.values()] if isinstance(value, dict) else value if isinstance(value, _ARRAYS) else ()
+        parts = [(f".{each.name}", getattr(value, each.name, None)) for each in stored_fields(type(value)) or ()]
+        if not (bad := [part for part in parts or [("[]", each) for each in items] if not succeeds(_encode, part[1])]):
             break
-        value, names = bad[1], [*names, bad[0]]
-    field = f"field {path}" if (path := ".".join(filter(None, names))) else "a field"
-    return (
-        f"{field} of {type(event).__name__} cannot be stored as JSON, because of a value of type "
-        f"{type(value).__name__}: store that as a valid text, a number or a dataclass, or {advice}"
-    )
-
-
-def _parts(value: Any) -> list[tuple[str, object]]:
-    """Return what msgspec stores of a value, with the names of fields. The keys of dictionaries are data."""
-    if isinstance(value, dict | list | tuple | set | frozenset):
-        return [("", each) for each in (*value, *(value.values() if isinstance(value, dict) else ()))]
-    fields = None if is_model(type(value)) else stored_fields(type(value))
-    return [(field.name, getattr(value, field.name, None)) for field in fields or ()]
+        path, value = path + bad[0][0], bad[0][1]
+    problem = f"field {path.lstrip('.')} of {cls.__name__} cannot be stored as JSON ({type(value).__name__})"
+    return f"{problem}: give a valid text, a number or a dataclass instead, or {advice}"
 
 
 def _encode_other(value: object) -> object:

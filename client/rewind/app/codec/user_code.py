@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import msgspec.inspect
 
-from rewind.app.base.interrupts import raise_if_interrupt
+from rewind.app.base.interrupts import ignoring_errors
 from rewind.app.codec.fields import is_model
 
 CALLS_FOLLOWED = 3  # The search for a clock goes this many calls deep.
@@ -35,12 +35,10 @@ class UserCode:
 
 def inspect_class(cls: Any) -> UserCode:
     """Return what runs when a class is decoded."""
-    try:
+    nodes = []
+    with ignoring_errors():  # Whether the class can be read is for its decoder to say.
         nodes = list(nodes_in(schema_of(cls)))
-    except Exception as error:  # noqa: BLE001 - Whether the class can be read is for its decoder to say.
-        raise_if_interrupt(error)
-        return UserCode(may_change_values=True)
-    code = UserCode()
+    code = UserCode(may_change_values=not nodes)
     for node in nodes:
         if callable(function := node.get("function")):
             code.validators.append(function)

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Mapping
 from types import NoneType, UnionType
 from typing import Any, Generic, TypeVar, Union, cast, get_args, get_origin
 
-from rewind.app.base.interrupts import raise_if_interrupt
+from rewind.app.base.interrupts import ignoring_errors
 from rewind.app.base.logs import log
 from rewind.app.codec import Codec, Erased, Metadata, Tombstone
 from rewind.arguments import bounded
@@ -104,10 +104,8 @@ def _check_keys(propagate: object) -> tuple[str, ...]:
 
 def _is_annotated_optional(evolve: Callable[..., object]) -> bool:
     """Return whether a function's annotated result includes None. One that cannot be evaluated may do so."""
-    try:
+    with ignoring_errors():  # An annotation can be any expression.
         result = inspect.signature(evolve, eval_str=True).return_annotation
-    except Exception as error:  # noqa: BLE001 - an annotation can be any expression
-        raise_if_interrupt(error)
-        return True
-    result = getattr(result, "__value__", result)  # of a `type` statement
-    return get_origin(result) in (Union, UnionType) and NoneType in get_args(result)
+        result = getattr(result, "__value__", result)  # of a `type` statement
+        return get_origin(result) in (Union, UnionType) and NoneType in get_args(result)
+    return True

@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from rewind.app.base.interrupts import raise_if_interrupt, succeeds
+from rewind.app.base.interrupts import ignoring_errors, succeeds
 from rewind.app.codec import Codec, Erased, UndecodableEvent
 from rewind.app.codec.fields import field_names, is_model
 from rewind.app.codec.id_types import is_id_type, parse_id
@@ -116,15 +116,13 @@ class Ownership:
     def _with_ids(self, name: str, events: list[Event]) -> list[Event]:
         found = [event for event in events if not event.data]
         whole = [event for event in events if event.data] if found else events
-        try:
+        with ignoring_errors():  # `names_person` reports them, without quoting the data.
             values = list(map(self._codec._decoders[name].decode_unchecked, map(_DATA, whole)))  # noqa: SLF001
             for owner, ids in self._ids[name].items():
                 pairs = zip(whole, map(attrgetter(owner), values), strict=True)
                 found += [event for event, person in pairs if type(person) not in _PLAIN or person in ids]
-        except Exception as error:  # noqa: BLE001 - `names_person` reports it, without quoting the data.
-            raise_if_interrupt(error)
-            return events
-        return found
+            return found
+        return events
 
     def read(self, event: Event) -> object:
         """Return an event's object if that may name a person, or else `UNREAD`."""

@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Any, Generic, TypeVar
 
 from rewind.app.base.deadline import Deadline
-from rewind.app.base.interrupts import raise_if_interrupt
+from rewind.app.base.interrupts import is_interrupt
 from rewind.app.base.runtimes import resolve
 from rewind.app.base.timer_events import Timer
 from rewind.app.codec import Metadata
@@ -93,9 +93,8 @@ class QueryCommand(Generic[S, E]):
         try:
             await self._runtime.consume(reader, take)
         except Exception as error:
-            raise_if_interrupt(error)
-            if self._may_lag and not isinstance(error, DeadlineExceeded):  # The failing event may have been deleted.
-                return None
+            if self._may_lag and not isinstance(error, DeadlineExceeded) and not is_interrupt(error):
+                return None  # The failing event may have been deleted.
             raise
         self._deadline.left_s()  # The state may lack events. Even with all of them, no further request could be made.
         if own:
@@ -106,8 +105,7 @@ class QueryCommand(Generic[S, E]):
         try:
             events, values, state = self._draft(check_list("the decision", decide(Frozen(state).copy())), state)
         except Exception as error:
-            raise_if_interrupt(error)
-            if await self._confirm(reader):
+            if is_interrupt(error) or await self._confirm(reader):
                 raise
             return None
         if events:

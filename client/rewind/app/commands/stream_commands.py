@@ -13,7 +13,7 @@ from enum import IntEnum
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from rewind.app.base.deadline import Deadline
-from rewind.app.base.interrupts import raise_if_interrupt
+from rewind.app.base.interrupts import is_interrupt
 from rewind.app.base.runtimes import Runtime, now_s, resolve
 from rewind.app.base.timer_events import Fired, Timer, encode_timers, timers_to_write
 from rewind.app.codec import Metadata
@@ -248,8 +248,7 @@ class _Command(Generic[S, E]):
                 self._check_expected(self._request.expected)
             drafts = self._drafts(decide([self._entries[stream] for stream in self._keys]))
         except Exception as error:
-            raise_if_interrupt(error)
-            if await self._confirm():
+            if is_interrupt(error) or await self._confirm():
                 raise
             return None
         if drafts:

@@ -37,6 +37,11 @@ class Cents(int):
         return self
 
 
+class Wrapping(UUID):
+    def __init__(self, value):
+        super().__init__(int=value.int)
+
+
 class Money:
     def __init__(self, cents):
         self.cents = cents
@@ -182,6 +187,15 @@ def test_forget_takes_a_foreign_writers_spelling_beside_the_right_one(store):
     assert list(Commands(store, codec, int, max).forget(f"id:{TEXT}", f"id:{TEXT.upper()}")) == ["s"]
 
 
+def test_forget_finds_an_unlisted_key_in_an_id_whose_text_hides_its_value(store):
+    cls = make_dataclass("Holder", [("id", int), ("name", Name | None, None)])
+    old, personal = {"Old": lambda data: cls(data["id"], Name(data["who"]))}, {cls: {"name": "id"}, "Old": {}}
+    store.append("s", NewEvent("Old", b'{"id":7,"who":"Ada"}'))
+
+    with pytest.raises(UndecodableEvent, match="stored value in name"):
+        Commands(store, Codec(cls, tags={"id": "id"}, old=old, personal=personal), int, max).forget("id:7")
+
+
 def test_forget_says_that_a_validator_must_accept_the_default(store):
     def contact(accepted):
         def check(self):
@@ -200,9 +214,9 @@ def test_forget_says_that_a_validator_must_accept_the_default(store):
 @pytest.mark.parametrize(
     ("annotation", "value", "problem"),
     [
-        (IPv4Address, ADDRESS, "field id of Holder .* IPv4Address"),
-        (Address, Address(city="Oslo"), "field id of Holder .* Address"),
-        (dict[str, list[Inner]], {"Oslo": [Inner(ADDRESS)]}, r"field id\.id of .* IPv4Address"),
+        (IPv4Address, ADDRESS, "field id of Holder .*IPv4Address"),
+        (Address, Address(city="Oslo"), "field id of Holder .*Address"),
+        (dict[str, list[Inner]], {"Oslo": [Inner(ADDRESS)]}, r"field id\[\]\[\]\.id of .*IPv4Address"),
         (Card | Cash, Cash(1), "field id of Holder .* more than one dataclass"),
     ],
 )
@@ -228,7 +242,7 @@ def test_the_other_ways_out_work():
     assert Codec(plain).encode(plain(OrderedDict(a=1)))
 
     model = pydantic.create_model("Paid", name=(str, ""), price=(Any, ...))
-    with pytest.raises(InvalidArgument, match=r"field price of Paid .* Money: .*a serializer and a validator"):
+    with pytest.raises(InvalidArgument, match=r"field price of Paid .*Money.*a serializer and a validator"):
         Codec(model).encode(model(price=Money(5)))
     validator = pydantic.PlainValidator(lambda given: given if isinstance(given, Money) else Money(given))
     converted = Annotated[Money, validator, pydantic.PlainSerializer(lambda money: money.cents)]
@@ -236,11 +250,16 @@ def test_the_other_ways_out_work():
     assert Codec(model).encode(model(price=Money(5))).data == b'{"price":5}'
 
 
+def test_an_id_whose_class_refuses_its_stored_value_is_named():
+    with pytest.raises(InvalidArgument, match=r"field id.*let an ID's class accept its stored value"):
+        Codec(cls := holder(Wrapping)).encode(cls(Wrapping(UUID(TEXT))))
+
+
 def test_an_object_that_contains_itself_is_refused():
     event = (cls := holder(Any))([])
     event.id.append(event)
 
-    with pytest.raises(InvalidArgument, match=r"field id\.id.* cannot be stored"):
+    with pytest.raises(InvalidArgument, match=r"field id\[\]\.id.* cannot be stored"):
         Codec(cls).encode(event)
 
 

@@ -12,7 +12,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, a
 from typing import Any
 from uuid import uuid4
 
-from rewind.app.base.interrupts import ignoring_errors, raise_if_interrupt
+from rewind.app.base.interrupts import ignoring_errors, is_interrupt, raise_if_interrupt
 from rewind.app.base.logs import log
 from rewind.app.base.runtimes import Asyncio, Runtime, now_s, resolve
 from rewind.app.projections.checkpoints import drivers
@@ -220,8 +220,7 @@ class SqlCheckpoint(Checkpoint):
             try:
                 await self._execute(tx, _RELEASE)
             except Exception as error:
-                raise_if_interrupt(error)
-                if drivers.is_outage(error):
+                if is_interrupt(error) or drivers.is_outage(error):
                     raise
                 text = "the transaction ended in `clear`, which must not commit or call `executescript`: rebuild again"
                 raise InvalidArgument(text) from error

@@ -152,6 +152,13 @@ class Deliveries:
         """Park (dead-letter) an event. Returns as `ack` does."""
         return self._settle(held, attempt, lambda now_us: held.claim.park(held, reason, now_us))
 
+    def report_now(self) -> None:
+        """Report what is settled or filtered, without waiting for the end of a period or for a heartbeat."""
+        with self.lock:
+            for claim in self.claims.values():
+                claim.reporting.hurry(self.clock())
+                self._wake_core_if_due(claim)
+
     def fail(self, error: BaseException | None, kind: type[DeliveryLike], *, guess: bool) -> None:
         """Count an attempt for the events that caused an exception which is about to end this member.
 

@@ -125,6 +125,11 @@ class Reporting:
         self._replayed.add(position)
         self._schedule(now_us, PERIOD_US)
 
+    def hurry(self, now_us: int) -> None:
+        """Make a report due at once, if there is anything to report."""
+        if self.has_unreported:
+            self._schedule(now_us, 0)
+
     def _schedule(self, now_us: int, period_us: int) -> None:
         """Make a report due at the end of the current period of this length at the latest, or with 0 at once."""
         period_us = min(period_us, self._period_us)

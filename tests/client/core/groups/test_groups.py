@@ -181,6 +181,24 @@ def test_what_a_filter_takes_out_is_settled_on_the_way(one: Any, make_worker: An
     assert one.cluster.groups.group("mailer", 1).checkpoint == 7
 
 
+def test_a_member_can_report_without_waiting_for_its_heartbeat(one: Any, make_worker: Any) -> None:
+    worker = make_worker(one, types=["A"])
+    one.settle()
+    for kind in "BAB":
+        add(one, "s", kind=kind)
+    worker.work_for(SECOND_US // 5)
+    add(one, "s", "s", kind="B")
+    worker.work_for(SECOND_US // 2)
+    before, reports = one.cluster.groups.group("mailer", 1).checkpoint, len(sent_messages(one, SettleGroup))
+
+    for _ in range(3):
+        worker.deliveries.report_now()
+        one.advance(10_000)
+
+    assert (before, one.cluster.groups.group("mailer", 1).checkpoint) == (3, 5)
+    assert len(sent_messages(one, SettleGroup)) == reports + 1
+
+
 def test_a_quiet_group_writes_nothing_but_signs_of_life(one: Any, make_worker: Any) -> None:
     worker = make_worker(one)
     worker.work_for(SECOND_US)

@@ -17,7 +17,7 @@ STEPS = 200
 SEEDS = 20
 ACTIONS = (
     *("append", "take", "ack", "wait") * 3,
-    *("nack", "park", "join", "leave", "die", "lose", "pause", "elect", "replay"),
+    *("nack", "park", "join", "leave", "die", "lose", "pause", "elect", "replay", "report"),
 )
 
 
@@ -104,6 +104,10 @@ class Story:
 
     def park(self) -> None:
         self.verdict(lambda delivery: delivery.park("hopeless"))
+
+    def report(self) -> None:
+        if (member := self.member()) is not None:
+            member.deliveries.report_now()
 
     def leave(self) -> None:
         member = self.member()

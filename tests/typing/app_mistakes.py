@@ -2,10 +2,23 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import assert_type
 
-from rewind import NOW, Event, Match, Store
-from rewind.app import Codec, Commands, Memory, Projection, Reactor, Timer, Timers, settle
+from rewind import NOW, AsyncStore, Event, Match, Store
+from rewind.app import (
+    AsyncEffects,
+    Codec,
+    Commands,
+    Effects,
+    Memory,
+    Projection,
+    Reactor,
+    Timer,
+    Timers,
+    settle,
+    settle_async,
+)
 
 
 @dataclass
@@ -43,6 +56,23 @@ def apply_without_tombstones(_model: int, _value: Placed | Paid, _event: Event) 
     pass
 
 
+def perform_without_tombstones(_value: Placed | Paid, _event: Event, _key: str) -> None:
+    pass
+
+
+async def send(_value: object, _event: Event, _key: str) -> None:
+    pass
+
+
+async def with_asyncio(store: AsyncStore) -> None:
+    async with AsyncEffects(store, "e", Codec(Paid), send, after=None) as effects:
+        await effects.catch_up(timeout=5)
+    await settle_async(effects)
+
+    settle(effects)  # type: ignore[arg-type]
+    Effects(store, "e", Codec(Paid), send, after=None)  # type: ignore[arg-type]
+
+
 def mistakes(store: Store) -> None:
     codec = Codec(Placed | Paid)
     orders = Commands(store, codec, int, evolve)
@@ -58,9 +88,13 @@ def mistakes(store: Store) -> None:
     repairing = Codec(Placed | Paid, repair={Paid: lambda data: Paid(round(data["cents"])), "Placed": lambda _: None})
     assert_type(Commands(store, repairing, int, evolve).execute("s", lambda _: []).events, tuple[Placed | Paid, ...])
     assert_type(repairing.check(store.read_all()).unread[0].key, str)
-    settle(reactor, Timers(orders, {}, prefix=""))
+    effects = Effects(store, "e", codec, lambda _value, _event, key: assert_type(key, str), after=NOW)
+    orders.execute("s", lambda _: [Timer.after("t", timedelta(days=1))])
+    settle(reactor, effects, Timers(orders, {}, prefix=""))
 
     settle([reactor])  # type: ignore[arg-type]
+    Timer("t", timedelta(days=1))  # type: ignore[arg-type]
+    Effects(store, "e", codec, perform_without_tombstones, after=NOW)  # type: ignore[arg-type]
     codec.encode(Foreign())  # type: ignore[arg-type]
     orders.execute("s", lambda _: [Foreign()])  # type: ignore[list-item]
     orders.execute_query(Match(), "s", lambda _: [Timer.keep()])  # type: ignore[list-item]

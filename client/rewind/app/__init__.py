@@ -1,8 +1,8 @@
-"""Typed events, commands, projections, timers and reactors, so that an application contains only its domain.
+"""Typed events, commands, projections, timers, reactors and effects, so that an application contains only its domain.
 
 `Codec` stores objects as events. `Commands` folds a stream into a state, decides, and appends. `Projection` keeps a
 read model in a database. `Timers` executes commands at a later time, and `Reactor` in response to events.
-In a test, `settle` runs them all.
+`Effects` acts outside the store. In a test, `settle` runs them all.
 """
 
 import sys
@@ -16,7 +16,7 @@ from rewind.app.projections import AsyncProjection, Projection
 from rewind.app.projections.checkpoints.django_orm import django_atomic
 from rewind.app.projections.databases import Memory, sqlite
 from rewind.app.projections.runner import ProjectionFailed
-from rewind.app.reactors import AsyncReactor, Reactor
+from rewind.app.reactors import AsyncEffects, AsyncReactor, Effects, Reactor
 from rewind.app.settling import settle, settle_async
 from rewind.app.timers import AsyncTimers, PendingTimer, Timers
 
@@ -31,12 +31,14 @@ for _moved in (
 
 __all__ = [
     "AsyncCommands",
+    "AsyncEffects",
     "AsyncProjection",
     "AsyncReactor",
     "AsyncTimers",
     "CheckReport",
     "Codec",
     "Commands",
+    "Effects",
     "Erased",
     "Finding",
     "Memory",

@@ -1,119 +1,173 @@
-"""Settling: running projections, reactors and timers in a test, until none has anything left to do.
+"""Settling: running workers in a test, until none has anything left to do.
 
-A *round* lets each reactor and projection catch up. Timers fire only after a round that has added no event, and only
-the earliest ones, because a reaction to those may cancel a later timer, as it would in real time.
+A *round* lets each reactor, effect worker and projection catch up. Timers fire only after a round that has added no
+event, and only the earliest ones, because a reaction to those may cancel a later timer, as it would in real time.
+
+Asking all partitions is slow, so one subscription tells the workers what is new. Only a quiet round is confirmed.
 """
 
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from datetime import UTC, datetime
+from operator import attrgetter
 from typing import Any
 
-from rewind.app.base.runtimes import now_s, run_blocking
-from rewind.app.base.timer_events import check_datetime
+from rewind.app.base.background import InTask, InThread
+from rewind.app.base.runtimes import now_s, resolve, run_blocking
+from rewind.app.base.timer_events import SIMULATED, check_datetime, present
 from rewind.app.projections import AsyncProjection, Projection
 from rewind.app.projections.projection_worker import ProjectionWorker
-from rewind.app.projections.runner import origin_of, positions_of, present_checkpoint
-from rewind.app.reactors import AsyncReactor, Reactor
-from rewind.app.reactors.reactor_worker import ReactorWorker
+from rewind.app.projections.runner import POLL_S, Runner
+from rewind.app.reactors import AsyncEffects, AsyncReactor, Effects, Reactor
+from rewind.app.reactors.reactor_worker import GroupWorker
 from rewind.app.timers import AsyncTimers, Timers
-from rewind.app.timers.timer_index import to_us
-from rewind.app.timers.timer_worker import TimerWorker
+from rewind.app.timers.timer_index import from_us, to_us
+from rewind.app.timers.timer_worker import TimerWorker, follows_clock
+from rewind.core.base.request_types import FRESH, get_position
+from rewind.core.feed import NOW
 from rewind.engine.cancellation import in_own_task
+from rewind.engine.clock import is_patched
 from rewind.errors import InvalidArgument
+from rewind.tokens import Origin, has_reached, make_token
 
-ROUNDS_MAX = 50  # A process has a handful of steps, and each round takes a reactor about a tenth of a second.
+ROUNDS_MAX = 50  # A process has a handful of steps.
 EVENTS_MAX = 10_000  # A chain that branches adds so many long before it reaches the limit of rounds.
-TOGETHER_US = 1_000_000  # Timers that are so close would race with each other's reactions in real time too.
+TOGETHER_US = POLL_S * 1e6  # A running worker may fire timers that are so close together too.
 STALL_S = 30.0  # the default of `Reactor.catch_up`
+SHARED_NAME = "two workers share the name {!r}, and so their progress: rename one, or each would miss events"
+_origin = attrgetter("_runtime.store._calls.origin")  # of a worker; a public call would make a request
 
 
 def settle(
-    *workers: Projection[Any, Any] | Reactor | Timers,
+    *workers: Projection[Any, Any] | Reactor | Effects | Timers,
     now: datetime | None = None,
     max_rounds: int = ROUNDS_MAX,
     max_events: int = EVENTS_MAX,
 ) -> None:
     """Run workers until none has anything left to do, and raise the first error, also of a timer or a hook, in a test.
 
-    Timers fire up to the time `now`, by default the present, each after the reactions to the earlier ones.
+    Timers fire up to the time `now`, by default the present, each after the reactions to the earlier ones. With `now`,
+    a simulated clock begins at the present and jumps to each timer. `Timer.after` counts from it, and reactors and
+    effects see it as the `time` of new events.
 
-    Raises `InvalidArgument` for a chain of reactions or timers that does not end within `max_rounds` steps, and if the
-    workers add more than `max_events`. A timer that is set again for ever later times is no such chain.
+    Raises `InvalidArgument` for workers that share a group or a checkpoint, for a chain that does not end within
+    `max_rounds` steps, and if the workers add more than `max_events`. A timer for ever later times is no such chain.
     """
-    if not workers or not all(isinstance(each, Projection | Reactor | Timers) for each in workers):
-        raise InvalidArgument("give settle each Projection, Reactor and Timers as an argument, or use settle_async")
-    run_blocking(_Settling(workers, now, max_rounds, max_events).run())
+    run_blocking(_Settling(InThread, workers, now, max_rounds, max_events).run())
 
 
 async def settle_async(
-    *workers: AsyncProjection[Any, Any] | AsyncReactor | AsyncTimers,
+    *workers: AsyncProjection[Any, Any] | AsyncReactor | AsyncEffects | AsyncTimers,
     now: datetime | None = None,
     max_rounds: int = ROUNDS_MAX,
     max_events: int = EVENTS_MAX,
 ) -> None:
     """`settle` for asyncio."""
-    if not workers or not all(isinstance(each, AsyncProjection | AsyncReactor | AsyncTimers) for each in workers):
-        raise InvalidArgument("give settle_async each AsyncProjection, AsyncReactor and AsyncTimers, or use settle")
-    await in_own_task(_Settling(workers, now, max_rounds, max_events).run())
+    await in_own_task(_Settling(InTask, workers, now, max_rounds, max_events).run())
 
 
 class _Settling:
     """One call of `settle`."""
 
-    def __init__(self, workers: Sequence[Any], now: datetime | None, rounds_max: int, events_max: int) -> None:
+    def __init__(self, kind: type, workers: Sequence[Any], now: object, rounds_max: int, events_max: int) -> None:
+        if not workers or not all(isinstance(each, kind) for each in workers):
+            raise InvalidArgument("give each worker as an argument: use settle, or settle_async for those of asyncio")
         if not all(type(limit) is int and limit > 0 for limit in (rounds_max, events_max)):
             raise InvalidArgument("max_rounds and max_events must be numbers from 1 on")
-        runners = [each._runner for each in workers]  # noqa: SLF001 - of this package
-        self._reactors = [each for each in runners if isinstance(each, ReactorWorker)]
-        self._projections = [each for each in runners if isinstance(each, ProjectionWorker)]
-        self._timers = [each for each in runners if isinstance(each, TimerWorker)]
-        self._runtimes = {id(each._runtime.store): each._runtime for each in runners}.values()  # noqa: SLF001
+        self._workers = [each._runner for each in dict.fromkeys(workers)]  # noqa: SLF001 - of this package
+        self._runtimes = {_origin(each): each._runtime for each in self._workers}  # noqa: SLF001
+        groups = [(each.name, _origin(each)) for each in self._workers if isinstance(each, GroupWorker)]
+        if shared := [group for group in groups if groups.count(group) > 1]:
+            raise InvalidArgument(SHARED_NAME.format(shared[0][0]))
         self._now_us = None if now is None else to_us(check_datetime("now", now))
         self._rounds_max, self._events_max = rounds_max, events_max
-        self._first_count = 0
+        self._subscriptions: dict[Origin, Any] = {}
+        self._count = 0  # of the events that they have received
+        self._new: dict[object, list[Any]] = {}  # those since each worker's last turn, if it has had one
         # The timers that were due when the last chain grew.
         self._generation: set[tuple[TimerWorker, str, str, int]] = set()
         self._generations: list[tuple[int, float]] = []  # the time of each one's first timer, and of its firing
 
     async def run(self) -> None:
-        self._first_count = await self._count_events()
-        await self._react()
-        while await self._fire_earliest():
-            await self._react()
+        start = None if self._now_us is None else (datetime.now(UTC), not is_patched())
+        async with AsyncExitStack() as stack:
+            stack.callback(SIMULATED.reset, SIMULATED.set(start))
+            for origin, runtime in self._runtimes.items():
+                self._subscriptions[origin] = await resolve(runtime.store.subscribe(after=NOW, skip_expired=True))
+                stack.push_async_callback(lambda each: resolve(each.close()), self._subscriptions[origin])
+            members = [await stack.enter_async_context(each.as_member()) for each in self._all(GroupWorker)]
+            for runner in self._all(Runner):
+                await stack.enter_async_context(runner._checkpoint.kept_open())  # noqa: SLF001 - of this package
+            await self._react(members)
+            while await self._fire_earliest():
+                await self._react(members)
+            for member in members if self._count else ():
+                await member.reach_present(STALL_S)  # The cluster must know it too, for the group's lag.
 
-    async def _count_events(self) -> int:
-        checkpoints = [await present_checkpoint(each) for each in self._runtimes]
-        return sum({origin_of(each): sum(positions_of(each).values()) for each in checkpoints}.values())
+    def _all(self, kind: type) -> list[Any]:
+        return [each for each in self._workers if isinstance(each, kind)]
 
-    async def _react(self) -> None:
+    def _take_new(self, worker: object) -> list[Any] | None:
+        new, self._new[worker] = self._new.get(worker), []
+        return new
+
+    async def _receive(self, wait_s: float = 0) -> None:
+        for origin, subscription in self._subscriptions.items():
+            events = await resolve(subscription.poll(self._events_max + 1, wait_s))
+            self._count += len(events)
+            for worker, new in self._new.items():
+                new.extend(events if _origin(worker) == origin else ())
+        if self._count > self._events_max:
+            raise await self._endless(f"the workers have added over {self._events_max} events", "max_events")
+
+    async def _has_received_all(self, origin: Origin) -> bool:
+        store: Any = self._runtimes[origin].store  # `present_checkpoint` would send three times as many requests.
+        asked = {each: get_position(origin, each, FRESH, int(STALL_S * 1e6)) for each in store._calls.partitions}  # noqa: SLF001
+        heads = await resolve(store._engine.execute_all(asked))  # noqa: SLF001
+        return has_reached(self._subscriptions[origin].checkpoint, make_token(origin, heads))
+
+    async def _catch_up(self, projection: ProjectionWorker) -> None:
+        others = [each for each in self._all(ProjectionWorker) if each.name == projection.name and each != projection]
+        before = [await each.prepare() for each in others]
+        await projection.catch_up_strictly()  # Its `after_commit` may append too.
+        if before != [await each.prepare() for each in others]:  # In another database, the name may be used again.
+            raise InvalidArgument(SHARED_NAME.format(projection.name))
+
+    async def _react(self, members: list[GroupWorker]) -> None:
         """Run rounds until one adds no event."""
-        count = await self._count_events()
+        await self._receive()
         for _ in range(self._rounds_max + 1):
-            if count - self._first_count > self._events_max:
-                raise await self._endless(f"the workers have added over {self._events_max} events", "max_events")
-            for reactor in self._reactors:
-                await reactor.catch_up(STALL_S)
-            for projection in self._projections:  # Its `after_commit` may append too.
-                await projection.catch_up_strictly()
-            before, count = count, await self._count_events()
-            if count == before:
-                return
+            count = self._count
+            for member in members:
+                new = self._take_new(member)
+                await (member.reach_present(STALL_S) if new is None else member.reach(new, STALL_S))
+                await self._receive()
+            for projection in self._all(ProjectionWorker):
+                if self._take_new(projection) != []:
+                    await self._catch_up(projection)
+            while count == self._count:
+                if all([await self._has_received_all(origin) for origin in self._runtimes]):
+                    return
+                await self._receive(POLL_S)
         raise await self._endless(f"reactions still add events after {self._rounds_max} rounds", "max_rounds")
 
     async def _fire_earliest(self) -> bool:
         """Fire the earliest timers that are due, and return whether there were any."""
         now_us = to_us(datetime.now(UTC)) if self._now_us is None else self._now_us
-        due = [(worker, row) for worker in self._timers for row in await worker.due_by(now_us)]
-        if not due:
+        workers = self._all(TimerWorker)
+        if not (due := [(each, row) for each in workers for row in await each.due_by(now_us, self._take_new(each))]):
             return False
         first_us = min(row.at_us for _, row in due)
         timers = {(worker, row.stream, row.name, row.at_us) for worker, row in due}
         if not any(timer[-1] == first_us for timer in timers & self._generation):
             self._generation = timers
             await self._check_progress(first_us)
-        for worker in self._timers:
-            if rows := [row for each, row in due if each is worker and row.at_us < first_us + TOGETHER_US]:
+        together = [(worker, row) for worker, row in due if row.at_us < first_us + TOGETHER_US]
+        for worker in workers:
+            if rows := [row for each, row in together if each is worker]:
                 await worker.fire(rows)
+        if SIMULATED.get() and (last := from_us(max(row.at_us for _, row in together))) > present():
+            SIMULATED.set((last, False))
         return True
 
     async def _check_progress(self, at_us: int) -> None:
@@ -121,16 +175,16 @@ class _Settling:
         self._generations.append((at_us, now_s()))
         if len(self._generations) > self._rounds_max:
             (first_us, began_s), self._generations = self._generations[0], []
-            if (at_us - first_us) / 1e6 <= 2 * (now_s() - began_s):
+            if follows_clock(from_us(at_us) - from_us(first_us), now_s() - began_s):
                 problem = (
                     f"timers were set {self._rounds_max} times in a row for about the same time, as happens if that is "
-                    "computed from the present and not from `timer.at`"
+                    "computed from the real present, and not with Timer.after or from `timer.at`"
                 )
                 raise await self._endless(problem, "max_rounds")
 
     async def _endless(self, problem: str, limit: str) -> InvalidArgument:
         last = []
-        for runtime in self._runtimes:
+        for runtime in self._runtimes.values():
             last += await runtime.take(runtime.store.read_all(ordered=True, reverse=True, limit=3), 3)
         events = ", ".join(f"{event.type!r} in {event.stream!r}" for event in reversed(last))
         return InvalidArgument(

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import pytest
 from app_examples.domain import CODEC, Added, RefusedError, add, append, commands_on, evolve, refuse, ring
@@ -16,6 +17,7 @@ from rewind.app import (
     AsyncCommands,
     AsyncReactor,
     AsyncTimers,
+    Effects,
     Memory,
     Projection,
     ProjectionFailed,
@@ -24,6 +26,7 @@ from rewind.app import (
     Timers,
     settle,
     settle_async,
+    sqlite,
 )
 from rewind.app.base import deadline
 from rewind.otel import Tracing
@@ -53,7 +56,7 @@ def test_a_chain_runs_to_its_end_in_any_order_of_workers(store):
 
 def test_a_reaction_to_an_early_timer_cancels_a_later_one_also_with_asyncio(store, url):
     commands_on(store).execute("a", lambda _: [Timer("t", START)])
-    commands_on(store).execute("b", lambda _: [Timer("t", START + HOUR)])
+    commands_on(store).execute("b", lambda _: [Timer("t", START + timedelta(seconds=0.15))])
 
     async def run():
         async with rewind.connect_async(url) as own:
@@ -82,6 +85,7 @@ def test_the_error_of_each_kind_of_worker_is_raised_each_time(store):
     commands.execute("a", lambda _: [Added(1), Timer("t", START)])
     workers = [
         (RefusedError, reactor(commands, "a", refuse)),
+        (RefusedError, Effects(store, "e", CODEC, refuse, after=None)),
         (ProjectionFailed, Projection(store, "all", CODEC, Memory(list), refuse)),
         (RefusedError, Timers(commands, {"t": refuse}, prefix="")),
         (InvalidArgument, Timers(commands, {}, prefix="")),
@@ -110,6 +114,38 @@ def test_a_timer_that_is_always_set_from_the_present_is_named(store):
 
     with pytest.raises(InvalidArgument, match=r"would not end.*`timer\.at`"):
         settle(Timers(commands, {"t": again}, prefix=""), now=START, max_rounds=5)
+
+
+def test_workers_that_would_share_their_progress_are_refused(store, tmp_path):
+    append(store, "a", 1)
+    commands, seen = commands_on(store), []
+    one, other = (Reactor(commands, "r", CODEC, lambda *_: {}, prefix=prefix, after=None) for prefix in "ab")
+
+    def view(file):
+        return Projection(store, "p", CODEC, sqlite(tmp_path / file), lambda *_: seen.append(file))
+
+    for workers in (one, other), (one, Effects(store, "r", CODEC, refuse, after=None)), (view("a"), view("a")):
+        with pytest.raises(InvalidArgument, match="rename one"):
+            settle(*workers)
+    settle(one, one, view("b"), view("c"))
+
+    assert seen == ["a", "b", "c"]
+
+
+@pytest.mark.slow
+def test_it_waits_for_what_another_store_or_member_does_and_leaves_no_lag(store, url):
+    commands = commands_on(store)
+    commands.execute("a", lambda _: [Timer("t", START), Timer("t:late", START + HOUR)])
+    cancel = partial(reactor, commands, "b", lambda *_: {"a": lambda _: [Timer.cancel("t:late")]})
+
+    with rewind.connect(url) as other, cancel():
+        effects = Effects(
+            store, "e", CODEC, lambda *_: [append(other, f"b{n}", 1) for n in range(4)], prefix="a", after=None
+        )
+        settle(Timers(commands, {"t": ring}, prefix="a"), effects, cancel(), now=START + 2 * HOUR)
+
+        assert [(group.name, group.lag) for group in store.groups()] == [("e", 0), ("on-b", 0)]
+    assert [each.name for each in commands.load("a").state] == ["t"]
 
 
 def test_wrong_arguments_are_refused(store):

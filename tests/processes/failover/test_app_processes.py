@@ -7,7 +7,7 @@ import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
-from itertools import count, permutations
+from itertools import count, islice, permutations
 
 import pytest
 from app_examples.domain import (
@@ -22,6 +22,7 @@ from app_examples.domain import (
     record,
     ring,
     rival_command,
+    run_effects,
     run_worker,
     stored,
     until,
@@ -170,6 +171,41 @@ def test_timers_and_projections_take_effect_once_under_kills(cluster, tmp_path):
 
         assert logged(database) == stored(store) == sorted((f"{turn}-{n}", 3) for turn in range(4) for n in range(30))
         assert all(event.time >= CODEC.decode(event).at for event in store.read_all(types=["Rang"]))
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_killed_effect_workers_deliver_each_event_in_order_and_repeat_it_only_with_its_key(cluster, tmp_path, seed):
+    chance, streams, numbers, path = random.Random(seed), [f"s-{n}" for n in range(12)], count(), tmp_path / "calls"
+    path.touch()
+
+    def calls():
+        return [line.split() for line in path.read_text().splitlines(keepends=True) if line.endswith("\n")]
+
+    def start():
+        worker = SPAWN.Process(target=run_effects, args=(cluster.url, path))
+        worker.start()
+        stack.callback(worker.join)
+        stack.callback(worker.kill)
+        return worker
+
+    with rewind.connect(cluster.url, timeout=WAIT_S) as store, ExitStack() as stack:
+        workers = [start(), start()]
+        for turn in range(4):
+            goal, batch = len(calls()) + chance.randint(1, 100), list(islice(numbers, 20))
+            for stream in streams:
+                append(store, stream, *batch)
+            until(lambda goal=goal: len(calls()) >= goal)
+            workers.pop(chance.randrange(2)).kill()
+            workers.append(start())
+            if turn == 1:
+                cluster.kill(cluster.leader(1))
+        until(lambda: not store.group_status("e").lag)
+
+    found, total = calls(), next(numbers)
+    for stream in streams:
+        own = [int(n) for name, n, _ in found if name == stream]
+        assert list(dict.fromkeys(own)) == list(range(total))
+    assert len({*map(tuple, found)}) == len({key for *_, key in found}) == total * len(streams) < len(found)
 
 
 @pytest.mark.parametrize("flags", [[], ["--split", "2"]])

@@ -1,12 +1,15 @@
 """A small domain for the tests of `rewind.app`, and the programs of their other processes."""
 
+import logging
+import os
+import random
 import time
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cache
 
 import rewind
-from rewind.app import Codec, Commands, Erased, Projection, Timers, sqlite
+from rewind.app import Codec, Commands, Effects, Erased, Projection, Timers, sqlite
 from rewind.app.commands import stream_commands
 
 WAIT_S = 90
@@ -84,6 +87,21 @@ def until(condition):
 def run_worker(url, view_path, index_path):
     with rewind.connect(url, timeout=WAIT_S) as store, Timers(commands_on(store), {"t": ring}, index_path, prefix=""):
         Projection(store, "log", CODEC, sqlite(view_path, LOG), record, batch=3).run()
+
+
+def run_effects(url, path):
+    """Note each call in a file. Some fail afterwards, as if the answer of a service were lost."""
+
+    def perform(value, event, key):
+        time.sleep(random.uniform(0, 0.02))
+        os.write(file, f"{event.stream} {value.n} {key}\n".encode())
+        if random.random() < 0.02:
+            refuse()
+
+    logging.disable()
+    file = os.open(path, os.O_WRONLY | os.O_APPEND)
+    with rewind.connect(url, timeout=WAIT_S) as store:
+        Effects(store, "e", CODEC, perform, after=None).run()
 
 
 @cache

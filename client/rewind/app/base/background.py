@@ -1,11 +1,12 @@
-"""Starting and stopping a worker, in the caller or in the background. Projections, timers and reactors share this."""
+"""Starting and stopping a worker, in the caller or in the background. All kinds of worker share this."""
 
 import asyncio
+import inspect
 import threading
 from typing import Protocol, Self
 
 from rewind.app.base.logs import describe, log
-from rewind.app.base.runtimes import run_blocking, run_in_own_thread
+from rewind.app.base.runtimes import Blocking, Runtime, run_blocking, run_in_own_thread
 from rewind.engine.cancellation import GRACE_US, cancel_all, in_own_task, wait_for_all
 from rewind.errors import InvalidArgument, RewindError
 
@@ -22,6 +23,14 @@ class Worker(Protocol):
 
     async def run(self) -> None:
         """Work until `is_stopping`, or raise a permanent error."""
+
+
+def check_function(runtime: Runtime, name: str, parameters: str, function: object, async_class: str) -> None:
+    """Refuse a worker's function whose body a call would not run."""
+    if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise InvalidArgument(f"{name} must be a function without `yield`: give {name}({parameters})")
+    if isinstance(runtime, Blocking) and inspect.iscoroutinefunction(function):
+        raise InvalidArgument(f"{name} is asynchronous: use {async_class}")
 
 
 class _Stoppable:

@@ -20,7 +20,7 @@ from rewind.blocking.store import Store
 from rewind.engine.cancellation import cancel_all, in_own_task, result_of
 from rewind.engine.clock import now_ns, sleep, time_limit_s
 from rewind.engine.thread_cleanup import close_thread_connections
-from rewind.errors import InvalidArgument
+from rewind.errors import InvalidArgument, RewindError
 from rewind.events import Event
 
 T = TypeVar("T")
@@ -73,12 +73,12 @@ class Blocking:
     def forget_cancellations(self) -> None:
         """Do nothing, because nothing is cancelled."""
 
-    def is_cancelled(self) -> bool:
-        """Return False, for the same reason."""
-        return False
+    async def call_hook(self, function: Callable[..., object], *arguments: object) -> None:
+        """Call an application's function, and await its result if that is possible."""
+        await resolve(function(*arguments))
 
     async def isolate(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine that uses a database or calls a hook. Nothing cancels it."""
+        """Run a coroutine that uses a database. Nothing cancels it."""
         return await coroutine
 
     async def acquire(self, lock: Any, timeout_s: float) -> bool:
@@ -152,10 +152,18 @@ class Asyncio:
         while (task := asyncio.current_task()) and task.cancelling():
             task.uncancel()
 
-    def is_cancelled(self) -> bool:
-        """Return whether somebody has cancelled the current task."""
-        task = asyncio.current_task()
-        return task is not None and task.cancelling() > 0
+    async def call_hook(self, function: Callable[..., object], *arguments: object) -> None:
+        """Call an application's function in a task of its own, so that its failed `TaskGroup` cancels none of ours."""
+
+        async def call() -> None:
+            await resolve(function(*arguments))
+
+        try:
+            await in_own_task(call())
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) and task.cancelling():
+                raise
+            raise RewindError("the function has awaited something that was cancelled") from error
 
     async def acquire(self, lock: Any, timeout_s: float) -> bool:
         """Acquire a lock from `new_lock`, and return False on timeout."""

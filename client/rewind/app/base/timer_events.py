@@ -1,21 +1,26 @@
 """Timers as they are decided and stored. A `$timers` event lists all pending timers of its stream; the last counts."""
 
 from collections.abc import Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import msgspec
 
 from rewind.app.base.logs import log
 from rewind.errors import InvalidArgument, TooLarge
 from rewind.events import Event
+from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.names import shown
-from rewind_cluster.util.formatting import EPOCH
+from rewind_cluster.util.formatting import EPOCH, MICROSECOND
 
 # Each change writes all timers of the stream again, so their number and their names are limited.
 TIMERS_MAX = 64
 NAME_LENGTH_MAX = 255
+DELAY_MAX = timedelta(days=365_250)  # It keeps a timer within the years 1 to 9999.
 
+# In `settle`: the simulated time, and whether that is still the real time at which the call began.
+SIMULATED: ContextVar[tuple[datetime, bool] | None] = ContextVar("simulated time", default=None)
 _decode = msgspec.json.Decoder(dict[str, datetime]).decode
 
 
@@ -27,8 +32,18 @@ class Timer:
     at: datetime
 
     def __post_init__(self) -> None:
-        _check_name(self.name)
-        check_datetime(f"the time of timer {self.name!r}", self.at)
+        name: object = self.name
+        if not isinstance(name, str) or not name.isprintable() or not 0 < len(name) <= NAME_LENGTH_MAX:
+            text = f"timer name {shown(name)} is not a text of 1 to {NAME_LENGTH_MAX} printable characters"
+            raise InvalidArgument(text)
+        check_datetime(f"the time of timer {self.name!r}", self.at, ": for a duration, use Timer.after")
+
+    @staticmethod
+    def after(name: str, delay: timedelta) -> "Timer":
+        """Return what sets the timer `name` for `delay` after the decision. Its `at` has no meaning."""
+        if not isinstance(delay, timedelta) or abs(delay) > DELAY_MAX:  # type: ignore[redundant-expr]
+            raise InvalidArgument(f"the delay of timer {shown(name)} is not a timedelta of at most 1,000 years")
+        return _After(name, EPOCH, delay)
 
     @staticmethod
     def cancel(name: str) -> "Timer":
@@ -39,6 +54,14 @@ class Timer:
     def keep() -> "Timer":
         """Return what writes the pending timers again, so that a truncation before the decision keeps them."""
         return _Keep("*", EPOCH)
+
+
+@dataclass(frozen=True)
+class _After(Timer):
+    delay: timedelta
+
+    def __repr__(self) -> str:
+        return f"Timer.after({self.name!r}, {self.delay!r})"
 
 
 class _Cancel(Timer):
@@ -55,15 +78,22 @@ class _Keep(Timer):
         return "Timer.keep()"
 
 
-def _check_name(name: object) -> None:
-    if not isinstance(name, str) or not name.isprintable() or not 0 < len(name) <= NAME_LENGTH_MAX:
-        raise InvalidArgument(f"timer name {shown(name)} is not a text of 1 to {NAME_LENGTH_MAX} printable characters")
+def present() -> datetime:
+    """Return the simulated time, or else the real one."""
+    return simulated[0] if (simulated := SIMULATED.get()) else datetime.now(UTC)
 
 
-def check_datetime(what: str, time: object) -> datetime:
+def as_simulated(event: Event) -> Event:
+    """Return an event with its simulated time. That is the present, because the clock waits for all reactions."""
+    if not (simulated := SIMULATED.get()) or (simulated[1] and event.time <= present()):
+        return event
+    return event._replace(timestamp=(present() - EPOCH) // MICROSECOND << COUNTER_BITS)
+
+
+def check_datetime(what: str, time: object, advice: str = "") -> datetime:
     """Return a time in UTC."""
     if not isinstance(time, datetime) or time.utcoffset() is None:
-        raise InvalidArgument(f"{what} is not a datetime with a time zone, such as datetime.now(UTC)")
+        raise InvalidArgument(f"{what} is not a datetime with a time zone, such as datetime.now(UTC){advice}")
     try:
         return time.astimezone(UTC)
     except OverflowError:
@@ -73,11 +103,12 @@ def check_datetime(what: str, time: object) -> datetime:
 def timers_to_write(pending: Mapping[str, datetime], decision: Sequence[object]) -> dict[str, datetime] | None:
     """Return the content of a decision's `$timers` event, or None if it needs none."""
     timers, changes = dict(pending), [each for each in decision if isinstance(each, Timer)]
+    start = max([present(), *(each.at for each in changes[:1] if isinstance(each, Fired))])  # A test may fire early.
     for change in changes:
         if isinstance(change, _Cancel):
             timers.pop(change.name, None)
         elif not isinstance(change, _Keep):
-            timers[change.name] = change.at.astimezone(UTC)
+            timers[change.name] = start + change.delay if isinstance(change, _After) else change.at.astimezone(UTC)
     if len(timers) > TIMERS_MAX:
         raise TooLarge(f"a stream has at most {TIMERS_MAX} timers: set only the next ones; nothing was written")
     only_cancels = all(isinstance(change, _Cancel) for change in changes)

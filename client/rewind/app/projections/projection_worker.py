@@ -1,7 +1,5 @@
 """The worker of a projection: it hands decoded events to the handler, and says how far the read model is."""
 
-import asyncio
-import inspect
 import sqlite3
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -9,10 +7,11 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
+from rewind.app.base.background import check_function
 from rewind.app.base.deadline import REQUEST_MIN_S
-from rewind.app.base.interrupts import raise_if_interrupt
+from rewind.app.base.interrupts import is_interrupt, raise_if_interrupt
 from rewind.app.base.logs import describe, log
-from rewind.app.base.runtimes import Blocking, Runtime, now_s, resolve
+from rewind.app.base.runtimes import Runtime, now_s, resolve
 from rewind.app.codec import Codec, Tombstone
 from rewind.app.projections.checkpoints.base import LOCK_WAIT_S, Clear, LockedError
 from rewind.app.projections.checkpoints.drivers import first_line, is_outage
@@ -46,13 +45,6 @@ def _is_behind(stored: str, token: str) -> bool:
     return not stored or (origin_of(stored) == origin_of(token) and not has_reached(stored, token))
 
 
-def _check_function(runtime: Runtime, name: str, parameters: str, function: object) -> None:
-    if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise InvalidArgument(f"{name} must be a function without `yield`: give {name}({parameters})")
-    if isinstance(runtime, Blocking) and inspect.iscoroutinefunction(function):
-        raise InvalidArgument(f"{name} is asynchronous: use AsyncProjection")
-
-
 class ProjectionWorker(Runner):
     """The implementation of both `Projection` and `AsyncProjection`."""
 
@@ -72,9 +64,9 @@ class ProjectionWorker(Runner):
             raise InvalidArgument(f"name {shown(name)} is not the name of a projection: give a printable text")
         if type(batch) is not int or batch < 1:
             raise InvalidArgument(f"batch {shown(batch)} is not a number of events: give 1 or more")
-        _check_function(runtime, "apply", "tx, value, event", apply)
+        check_function(runtime, "apply", "tx, value, event", apply, "AsyncProjection")
         if after_commit is not None:
-            _check_function(runtime, "after_commit", "events", after_commit)
+            check_function(runtime, "after_commit", "events", after_commit, "AsyncProjection")
         super().__init__(runtime, name, begin, batch, **selection)
         # Not a part of the stored filter, so that it can be turned on without a rebuild.
         self._selection["skip_expired"] = check_flag("skip_expired", skip_expired)
@@ -155,9 +147,8 @@ class ProjectionWorker(Runner):
                     self._runtime.forget_cancellations()
                     await self._checkpoint.check_handler(tx)
             except Exception as error:
-                raise_if_interrupt(error)
                 self._runtime.forget_cancellations()
-                if self._checkpoint.can_roll_back and is_outage(error):
+                if is_interrupt(error) or (self._checkpoint.can_roll_back and is_outage(error)):
                     raise
                 raise ProjectionFailed(self.name, event) from error
 
@@ -168,15 +159,10 @@ class ProjectionWorker(Runner):
             await self._checkpoint.after_commit(partial(self._notify, self._after_commit, applied))
 
     async def _notify(self, after_commit: Callable[[Sequence[Event]], object], events: Sequence[Event]) -> None:
-        async def call() -> None:
-            await resolve(after_commit(events))
-
         try:
-            await self._runtime.isolate(call())  # Its failed `TaskGroup` must not mark this task as cancelled.
-        except (Exception, asyncio.CancelledError) as error:  # The batch is committed, so there is nothing to retry.
+            await self._runtime.call_hook(after_commit, events)
+        except Exception as error:  # noqa: BLE001 - The batch is committed, so there is nothing to retry.
             raise_if_interrupt(error)
-            if not isinstance(error, Exception) and self._runtime.is_cancelled():
-                raise  # Otherwise the hook has only awaited something else that was cancelled.
             text = "after_commit of projection %r has failed, and is not called again for this batch: %s"
             log.error(text, self.name, describe(error))
             if self._hook_errors is not None:
@@ -200,8 +186,7 @@ class ProjectionWorker(Runner):
             erased: set[int] = set()
             await self._runtime.consume(read(), lambda event: erased.add(event.version) if event.erased else None)
             return Tombstone(tombstone.type, erased)
-        first: list[Event] = []
-        await self._runtime.consume(read(limit=1), first.append)
+        first = await self._runtime.take(read(limit=1), 1)
         return Tombstone(tombstone.type, range(1, first[0].version if first else tombstone.version))
 
     async def wait_for(self, token: str | None, timeout_s: float) -> None:
@@ -250,7 +235,6 @@ class ProjectionWorker(Runner):
             if reading.is_answer and (is_converted or _is_behind(reading.stored, token)):
                 why_frozen = self._checkpoint.why_frozen()
         except Exception as error:  # noqa: BLE001 - the database may come back in time
-            raise_if_interrupt(error)
             cause = error
         if cause and self._is_permanent(cause):
             raise cause
@@ -282,11 +266,9 @@ class ProjectionWorker(Runner):
             return await self._limits.run(partial(self._age_after, stored, left_s), left_s, "the cluster")
 
     async def _age_after(self, stored: str, timeout_s: float) -> timedelta:
-        store, first = self._runtime.store, list[Event]()
-        selection = self._selection | {"ordered": True, "skip_expired": False}
+        store, selection = self._runtime.store, self._selection | {"ordered": True, "skip_expired": False}
         reader = store.read_all(after=stored or None, limit=1, timeout=timeout_s, **selection)
-        await self._runtime.consume(reader, first.append)
-        if not first:
+        if not (first := await self._runtime.take(reader, 1)):
             return timedelta(0)
         # The present is that of the clock which has stamped the event, because this machine's may be behind.
         request = CutRequest(origin_of(reader.checkpoint), [first[0].partition], check_timeout(timeout_s))

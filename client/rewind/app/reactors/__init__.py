@@ -1,14 +1,17 @@
-"""`Reactor` and `AsyncReactor`: signatures and reference. `rewind.app.reactors.reactor_worker` has the logic."""
+"""`Reactor`, `Effects` and their classes for asyncio: signatures and reference. `reactor_worker` has their loop."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
 
+from rewind.aio.store import AsyncStore
 from rewind.app.base.background import InTask, InThread
-from rewind.app.base.runtimes import run_blocking
+from rewind.app.base.runtimes import Asyncio, Blocking, run_blocking
 from rewind.app.base.timer_events import Timer
 from rewind.app.codec import Codec, Erased, Tombstone
 from rewind.app.commands import AsyncCommands, Commands
-from rewind.app.reactors.reactor_worker import Membership, ReactorWorker
+from rewind.app.reactors.actions import effect, reaction
+from rewind.app.reactors.reactor_worker import GroupWorker, Membership
+from rewind.blocking.store import Store
 from rewind.calls.calls import After
 from rewind.core.feed import Now
 from rewind.errors import InvalidArgument
@@ -35,7 +38,7 @@ class Reactor(InThread):
     An exception is logged, kept in `error`, and retried, while the later events of that source stream wait.
     """
 
-    _runner: ReactorWorker
+    _runner: GroupWorker
 
     def __init__(
         self,
@@ -53,7 +56,7 @@ class Reactor(InThread):
         if not isinstance(commands, Commands):
             raise InvalidArgument(f"Reactor needs Commands, not {type(commands).__name__}")
         membership = Membership(after, prefix, max_attempts, skip_expired)
-        super().__init__(ReactorWorker(commands._executor, name, codec, react, membership, skip_unknown))  # noqa: SLF001 - of this package
+        super().__init__(GroupWorker(name, codec, reaction(commands._executor, name, react), membership, skip_unknown))  # noqa: SLF001
 
     def catch_up(self, *, timeout: float = 30.0) -> None:
         """React to all events that exist now, one by one in this thread. If the reactor is running, wait for it.
@@ -67,7 +70,7 @@ class Reactor(InThread):
 class AsyncReactor(InTask):
     """`Reactor` for asyncio. `react` stays a plain function. `async with` runs it in a task."""
 
-    _runner: ReactorWorker
+    _runner: GroupWorker
 
     def __init__(
         self,
@@ -85,7 +88,66 @@ class AsyncReactor(InTask):
         if not isinstance(commands, AsyncCommands):
             raise InvalidArgument(f"AsyncReactor needs AsyncCommands, not {type(commands).__name__}")
         membership = Membership(after, prefix, max_attempts, skip_expired)
-        super().__init__(ReactorWorker(commands._executor, name, codec, react, membership, skip_unknown))  # noqa: SLF001 - of this package
+        super().__init__(GroupWorker(name, codec, reaction(commands._executor, name, react), membership, skip_unknown))  # noqa: SLF001
+
+    async def catch_up(self, *, timeout: float = 30.0) -> None:
+        """See `Reactor.catch_up`."""
+        await self._runner.catch_up(timeout)
+
+
+class Effects(InThread):
+    """Calls a function for each event, to send a mail or to charge a card: at least once, and in its stream's order.
+
+    `perform(value, event, key)` gets an event as `codec` reads it. `key` is the text of a UUID, which is the same for
+    each call of this worker with this event, in any process. Give it to the other service as its idempotency key. Up to
+    32 calls for different streams run at a time, each in a thread. `with` runs the worker in a thread.
+
+    `name`: that of its consumer group, and a part of its keys. Other arguments and failures are as in `Reactor`.
+    """
+
+    _runner: GroupWorker
+
+    def __init__(
+        self,
+        store: Store,
+        name: str,
+        codec: Codec[C],
+        perform: Callable[[C | Erased | Tombstone, Event, str], object],
+        *,
+        after: After | Now,
+        prefix: str = "",
+        max_attempts: int = MAX_ATTEMPTS,
+        skip_unknown: bool = False,
+        skip_expired: bool = False,
+    ) -> None:
+        membership = Membership(after, prefix, max_attempts, skip_expired)
+        super().__init__(GroupWorker(name, codec, effect(Blocking(store), name, perform), membership, skip_unknown))
+
+    def catch_up(self, *, timeout: float = 30.0) -> None:
+        """See `Reactor.catch_up`."""
+        run_blocking(self._runner.catch_up(timeout))
+
+
+class AsyncEffects(InTask):
+    """`Effects` for asyncio. `perform` may be asynchronous, and must not block. `async with` runs it in a task."""
+
+    _runner: GroupWorker
+
+    def __init__(
+        self,
+        store: AsyncStore,
+        name: str,
+        codec: Codec[C],
+        perform: Callable[[C | Erased | Tombstone, Event, str], object],
+        *,
+        after: After | Now,
+        prefix: str = "",
+        max_attempts: int = MAX_ATTEMPTS,
+        skip_unknown: bool = False,
+        skip_expired: bool = False,
+    ) -> None:
+        membership = Membership(after, prefix, max_attempts, skip_expired)
+        super().__init__(GroupWorker(name, codec, effect(Asyncio(store), name, perform), membership, skip_unknown))
 
     async def catch_up(self, *, timeout: float = 30.0) -> None:
         """See `Reactor.catch_up`."""

@@ -1,4 +1,4 @@
-"""The declared types of a reactor: those that any of its versions has read. No version passes over one of them.
+"""The declared types of a reactor or an effect worker: those that any of its versions has read, and none passes over.
 
 Each process sets a mark for each type of its codec before it joins the group. A member that lacks a type looks at that
 mark after it has received the event. So it leaves the event to the newer version, even while none of that is running.
@@ -27,7 +27,7 @@ class OtherVersionsEvent(UndecodableEvent):
     def of(cls, event: Event) -> "OtherVersionsEvent":
         """Return the error for an event."""
         reason = (
-            "is read only by another version of this reactor, and waits for it: finish the deployment, or if the type "
+            "is read only by another version of this worker, and waits for it: finish the deployment, or if the type "
             f"is to be skipped, give the codec old={{{event.type!r}: None}}"
         )
         return cls(event.stream, event.version, event.type, reason)
@@ -69,7 +69,7 @@ class DeclaredTypes:
             with suppress(StaleMark):  # Another process was faster.
                 await resolve(self._runtime.store.append_many([], marks={mark_name(self._name, event_type): 1}))
         except (AccessDenied, TooLarge) as error:
-            text = "reactor %r cannot declare the type %r, so stop its older versions before that type is written: %s"
+            text = "%r cannot declare the type %r, so stop its older versions before that type is written: %s"
             log.warning(text, self._name, event_type, error)
 
     async def _is_declared(self, event_type: str) -> bool:

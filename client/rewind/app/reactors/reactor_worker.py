@@ -1,15 +1,12 @@
-"""The worker of a reactor: it takes events from a consumer group, executes their commands, and then acknowledges.
+"""The loop of a reactor or an effect worker: it takes events from a consumer group, acts on them, and acknowledges."""
 
-The group delivers at least once. Each command's key is derived from its cause, and is stored in the target with the
-effect, or with a receipt if there is none. So a redelivery, or a member that has lost its partition, changes nothing.
-"""
-
-import inspect
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections import Counter
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import asynccontextmanager
 from copy import copy
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 from rewind.app.base.deadline import retry_pause_s
 from rewind.app.base.interrupts import raise_if_interrupt
@@ -17,11 +14,10 @@ from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import now_s, resolve
 from rewind.app.base.spans import in_span
 from rewind.app.codec import Codec, Erased
-from rewind.app.commands.command_ids import key_of
-from rewind.app.commands.stream_commands import Executor, on_state
 from rewind.app.projections.runner import positions_of, present_checkpoint
+from rewind.app.reactors.actions import Action
 from rewind.app.reactors.declared_types import DeclaredTypes, OtherVersionsEvent
-from rewind.arguments import check_flag, check_group, check_max_attempts, check_prefix, check_stream, check_timeout
+from rewind.arguments import check_flag, check_group, check_max_attempts, check_prefix, check_timeout
 from rewind.blocking.group import postpone
 from rewind.calls.calls import After
 from rewind.core.feed import NOW, Now
@@ -40,9 +36,9 @@ from rewind.errors import (
 from rewind.events import Event
 from rewind_cluster.protocol.group_messages import Wanted
 
-BATCH_EVENTS = 128  # four rounds of the runtime's concurrent commands, well within the wait of a rebalancing
 POLL_S = 0.1  # the longest delay in noticing `stop`
 CATCH_UP_POLL_S = 0.02  # a fifth of the time in which acknowledgements reach the cluster
+DELIVERY_WAIT_S = 0.5  # If a stored event has not come after this long, another member may have it.
 OUTAGE_PAUSE_S = 1.0  # the delay in noticing that an outage has ended, or that a context's limit was raised
 REPORT_S = 30.0  # how often to log that events wait for another version, or for a context's limit
 CLAIM_WAIT_S = 5.0  # A healthy cluster answers a new group's claims within milliseconds.
@@ -57,14 +53,6 @@ class Membership(NamedTuple):
     skip_expired: bool
 
 
-def reaction_key(name: str, cause: Event, target: str) -> bytes | None:
-    """Return the key of a reactor's command. This must never change.
-
-    Erasure removes the cause's ID, and an expired stream uses its versions again, so it has version and timestamp.
-    """
-    return key_of(f"{cause.version}:{cause.timestamp}", "reactor", name, cause.stream, target)
-
-
 def _is_outage(error: Exception) -> bool:
     return isinstance(error, OutcomeUnknown) or (isinstance(error, RewindError) and error.retriable)
 
@@ -74,38 +62,31 @@ def _is_at_limit(error: Exception | None) -> bool:
     return isinstance(error, StorageFull | Overloaded) and error.limit is not None
 
 
-class ReactorWorker:
-    """One member of a reactor's consumer group."""
+class GroupWorker:
+    """One member of a consumer group."""
 
     def __init__(
-        self,
-        executor: Executor[Any, Any],
-        name: str,
-        codec: Codec[Any],
-        react: Callable[[Any, Event], object],
-        membership: Membership,
-        skip_unknown: bool,
+        self, name: str, codec: Codec[Any], action: Action, membership: Membership, skip_unknown: bool
     ) -> None:
         if not isinstance(codec, Codec):
             raise InvalidArgument("codec is not a Codec: give the one of the source streams")
-        if inspect.iscoroutinefunction(react) or not callable(react):
-            raise InvalidArgument("react must be a plain function of (value, event), also with asyncio")
         check_prefix(membership.prefix)
         check_max_attempts(membership.max_attempts)
         self.name = check_group(name)
         self.error: Exception | None = None
         self.is_stopping = False
-        self._executor = executor
-        self._runtime = executor.runtime
+        self._title = f"{action.kind} {self.name!r}"
+        self._action, self._runtime = action, action.runtime
         self._codec = codec
-        self._react = react
         self._membership = membership
         self._skip_unknown = check_flag("skip_unknown", skip_unknown)
         self._types = DeclaredTypes(self._runtime, self.name, codec)
         self._report_s: dict[str, float] = {}  # when to log again that events wait: by their type, or "" for a limit
-        self._batch_events = BATCH_EVENTS
+        self._batch_events = action.batch_events
         self._group: Any = None
         self._failures: dict[tuple[int, str], Exception] = {}  # of the events that wait for a retry, by their streams
+        self._is_in_caller = False  # whether it is a copy that works only while it is asked to catch up
+        self._settled = Counter[str]()  # for `reach`, the last settled position of a stream
 
     async def check(self) -> None:
         """Join the group. With `NOW` that cannot be left to `run`, which would miss what is appended meanwhile."""
@@ -123,7 +104,7 @@ class ReactorWorker:
         except Exception as error:
             self.error = error
             level = logging.INFO if isinstance(error, Closed) else logging.ERROR
-            log.log(level, "reactor %r ends: %s", self.name, describe(error))
+            log.log(level, "%s ends: %s", self._title, describe(error))
             raise
         finally:
             await self._leave()
@@ -131,21 +112,34 @@ class ReactorWorker:
     async def catch_up(self, timeout_s: float) -> None:
         """Return when the group has settled all events that exist now. Unless `run` is at work, join it meanwhile."""
         check_timeout(timeout_s)
+        async with self.as_member() as member:
+            await member.reach_present(timeout_s)
+
+    @asynccontextmanager
+    async def as_member(self) -> AsyncIterator[Self]:
+        """Yield this worker if `run` is at work. Otherwise yield a copy in the group, because `run` may yet begin."""
         if self._group and not self.is_stopping:
-            await self._reach_present(self._watch, timeout_s)
-        else:
-            await copy(self)._catch_up_as_member(timeout_s)  # noqa: SLF001 - a copy, because `run` may begin meanwhile
-
-    async def _catch_up_as_member(self, timeout_s: float) -> None:
-        self._group, self._failures = None, {}
-        await self._join()
+            yield self
+            return
+        member = copy(self)
+        vars(member).update(_group=None, _failures={}, _settled=Counter(), _is_in_caller=True)
+        await member._join()  # noqa: SLF001 - of this class
         try:
-            await self._reach_present(self._settle_next, timeout_s)
+            yield member
         finally:
-            await self._leave()
+            await member._leave()  # noqa: SLF001
 
-    async def _reach_present(self, step: Callable[[], Awaitable[Event | None]], timeout_s: float) -> None:
-        """Repeat a step, which returns the event that it has settled, until the group has passed the present."""
+    async def reach(self, events: Iterable[Event], timeout_s: float) -> None:
+        """Return when a member has settled some new events. If it gets them all, it waits for no report."""
+        for event in events:
+            while event.stream.startswith(self._membership.prefix) and self._settled[event.stream] < event.position:
+                if not (settled := await self._settle_next(DELIVERY_WAIT_S)):
+                    return await self.reach_present(timeout_s)
+                self._settled[settled.stream] = settled.position
+        return None
+
+    async def reach_present(self, timeout_s: float) -> None:
+        """Return when the cluster knows that the group has settled all events that exist now."""
         heads = positions_of(await present_checkpoint(self._runtime))
         left_before, moved_s = 0, now_s()
         while True:
@@ -159,20 +153,25 @@ class ReactorWorker:
             if now_s() - moved_s >= timeout_s:
                 cause = "failed events wait for their retry" if status.waiting else "a member of its group holds events"
                 raise DeadlineExceeded(
-                    f"reactor {self.name!r} has not advanced for {timeout_s:g} s, because {cause}: see the log of "
+                    f"{self._title} has not advanced for {timeout_s:g} s, because {cause}: see the log of "
                     "its workers, or give a longer timeout"
                 )
-            while (event := await step()) and event.position <= heads[event.partition]:
+            while event := await self._settle_next(CATCH_UP_POLL_S):
+                if event.position > heads[event.partition]:
+                    self._settled[event.stream] = event.position
+                    break
                 moved_s = now_s()
+            if self._is_in_caller:  # Filtered positions would wait for the next heartbeat.
+                self._group._deliveries.report_now()  # noqa: SLF001 - no public call reports
 
-    async def _watch(self) -> None:
-        if error := self.error:
-            raise error
-        await self._runtime.sleep(CATCH_UP_POLL_S)
-
-    async def _settle_next(self) -> Event | None:
+    async def _settle_next(self, wait_s: float) -> Event | None:
         """React to one event in the caller's thread, which may have a test's transaction. A failure is no attempt."""
-        if not (deliveries := await resolve(self._group.poll(1, CATCH_UP_POLL_S))):
+        if not self._is_in_caller:  # `run` does that.
+            if self.error:
+                raise self.error
+            await self._runtime.sleep(CATCH_UP_POLL_S)
+            return None
+        if not (deliveries := await resolve(self._group.poll(1, wait_s))):
             return None
         event: Event = deliveries[0].event
         try:
@@ -190,7 +189,7 @@ class ReactorWorker:
             if not _is_outage(error):
                 raise
             self.error = error
-            log.error("reactor %r will try again to join its group: %s", self.name, error)
+            log.error("%s will try again to join its group: %s", self._title, error)
             await self._runtime.sleep(OUTAGE_PAUSE_S)
 
     async def _join(self) -> None:
@@ -218,8 +217,8 @@ class ReactorWorker:
         for member in status.members:
             if member.wanted not in ("", own):
                 raise InvalidArgument(
-                    f"reactor {self.name!r} wants {own}, but {member.label} in its group wants {member.wanted}, so "
-                    "each would skip events of the other: give this reactor another name, or stop that member first"
+                    f"{self._title} wants {own}, but {member.label} in its group wants {member.wanted}, so "
+                    "each would skip events of the other: give this one another name, or stop that member first"
                 )
         assigned = {partition for member in status.members for partition in member.assigned}
         return bool(assigned) and assigned <= status.partitions.keys()
@@ -240,7 +239,8 @@ class ReactorWorker:
                 if error:
                     self._failures[source] = error
             # At a limit, one event after each pause shows when there is room. Batches then grow with each success.
-            self._batch_events = 1 if any(map(_is_at_limit, errors)) else min(2 * self._batch_events, BATCH_EVENTS)
+            grown = min(2 * self._batch_events, self._action.batch_events)
+            self._batch_events = 1 if any(map(_is_at_limit, errors)) else grown
         if self._failures:
             own = self._group.partitions
             self._failures = {source: error for source, error in self._failures.items() if source[0] in own}
@@ -271,17 +271,8 @@ class ReactorWorker:
             self._park(delivery, "it is erased: add Erased to the codec's union to react to such events")
             return
         if value is not None:
-            await in_span(self._runtime, event, self._execute(value, event))
+            await in_span(self._runtime, event, self._action.run(value, event))
         delivery.ack()
-
-    async def _execute(self, value: object, cause: Event) -> None:
-        commands = self._react(value, cause)
-        if not isinstance(commands, Mapping) or not all(map(callable, commands.values())):
-            raise InvalidArgument("react must return a mapping of streams to `decide` functions, or {} to do nothing")
-        metadata = self._executor.model.propagated(cause.metadata) | {"causation_id": f"{cause.stream}:{cause.version}"}
-        for target, decide in [(check_stream(target), decide) for target, decide in commands.items()]:
-            key = reaction_key(self.name, cause, target)
-            await self._executor.execute_reaction(target, on_state(decide), key, metadata)
 
     def _fail(self, delivery: Any, error: Exception) -> Exception | None:
         event = delivery.event
@@ -298,15 +289,15 @@ class ReactorWorker:
         else:
             self._park(delivery, f"attempt {delivery.attempt} failed with {describe(error)}")
             return None
-        text = "reactor %r will try event %d of stream %r again in %d s: %s"
-        log.error(text, self.name, event.version, event.stream, pause_s, describe(error))
+        text = "%s will try event %d of stream %r again in %d s: %s"
+        log.error(text, self._title, event.version, event.stream, pause_s, describe(error))
         self._note_cause(error, event)
         return error
 
     def _note_cause(self, error: Exception, event: Event) -> None:
-        error.add_note(f"reactor {self.name!r} failed at event {event.version} of stream {event.stream!r}")
+        error.add_note(f"{self._title} failed at event {event.version} of stream {event.stream!r}")
 
     def _park(self, delivery: Any, reason: str) -> None:
         event = delivery.event
-        log.error("reactor %r parks event %d of stream %r: %s", self.name, event.version, event.stream, reason)
+        log.error("%s parks event %d of stream %r: %s", self._title, event.version, event.stream, reason)
         delivery.park(reason.partition("\n")[0])

@@ -60,7 +60,7 @@ class Timers(InThread):
         return _listed(self._runner, run_blocking(self._runner.pending(stream, limit)))
 
     def fire_due(self, now: datetime) -> int:
-        """Fire the timers that are due by `now`, even in the future, and return how many fired. It is for tests."""
+        """Fire the timers that are due by `now`, even in the future, and return their number. Tests should `settle`."""
         return run_blocking(self._runner.fire_due(to_us(check_datetime("now", now))))
 
 
@@ -86,7 +86,7 @@ class AsyncTimers(InTask):
         return _listed(self._runner, await in_own_task(self._runner.pending(stream, limit)))
 
     async def fire_due(self, now: datetime) -> int:
-        """Fire the timers that are due by `now`, even in the future, and return how many fired. It is for tests."""
+        """Fire the timers that are due by `now`, even in the future, and return their number. Tests should `settle`."""
         return await in_own_task(self._runner.fire_due(to_us(check_datetime("now", now))))
 
 

@@ -98,8 +98,10 @@ class TimerIndex:
         """Return the first rows whose next attempt is due."""
         return self._select("AND wake <= ? ORDER BY wake LIMIT ?", now_us, limit)
 
-    def set_for(self, now_us: int) -> list[Row]:
-        """Return all rows whose own time has come, the earliest first."""
+    def set_for(self, now_us: int, new: Sequence[Event]) -> list[Row]:
+        """Apply events ahead of the checkpoint, which does no harm, and return the rows whose own time has come."""
+        with self.file() as tx:
+            self.apply(tx, new)
         return self._select("AND at <= ? ORDER BY at", now_us)
 
     def first(self, stream: str | None, limit: int) -> list[Row]:

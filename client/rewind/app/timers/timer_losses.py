@@ -54,8 +54,7 @@ class TimerLosses:
 
     async def warn_if_lost(self, row: Row) -> None:
         """Warn if a timer that is no longer pending has expired or was truncated. A deletion is meant to cancel it."""
-        first: list[Event] = []
-        await self._runtime.consume(self._runtime.store.read(row.stream, after=None, limit=1), first.append)
+        first = await self._runtime.take(self._runtime.store.read(row.stream, after=None, limit=1), 1)
         if not first or (first[0].position > row.position and first[0].type != "$deleted"):
             log.warning(
                 "timer %r of stream %r will not fire, because the event that set it has expired or was truncated. "

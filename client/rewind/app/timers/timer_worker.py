@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import chain
 from operator import attrgetter
@@ -17,11 +17,11 @@ from os import PathLike
 from typing import Any, NamedTuple
 
 from rewind.app.base.deadline import retry_pause_s
-from rewind.app.base.interrupts import raise_if_interrupt
+from rewind.app.base.interrupts import is_interrupt
 from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import now_s
 from rewind.app.base.spans import in_span, span_opener
-from rewind.app.base.timer_events import Fired, Timer, timers_to_write
+from rewind.app.base.timer_events import SIMULATED, Fired, Timer, timers_to_write
 from rewind.app.commands.cache import Folded
 from rewind.app.commands.stream_commands import TIMEOUT_S, Executor, check_list
 from rewind.app.projections.runner import Apply, Runner, origin_of, present_checkpoint
@@ -172,10 +172,13 @@ class TimerWorker(Runner):
                     if len(times[stream]) == RUNAWAY_ROUNDS:
                         _check_progress(stream, times.pop(stream))
 
-    async def due_by(self, now_us: int) -> list[Row]:
-        """Return the timers for a time up to this one, the earliest first, also those that wait for a retry."""
-        await self.catch_up()
-        return await self._runtime.offload(self._index.set_for, now_us)
+    async def due_by(self, now_us: int, new: Sequence[Event] | None) -> list[Row]:
+        """Return the timers up to a time, also those that wait for a retry. `new`: all events since the last call."""
+        if new is None:
+            await self.catch_up()
+        types, prefix = self._selection["types"], self._selection["prefix"]
+        own = [event for event in new or () if event.type in types and event.stream.startswith(prefix)]
+        return await self._runtime.offload(self._index.set_for, now_us, own, takes_lock=True)
 
     async def fire(self, rows: Sequence[Row]) -> None:
         """Fire some timers, whatever the clocks say, and raise the first error."""
@@ -213,12 +216,13 @@ class TimerWorker(Runner):
         self, rows: Sequence[Row], now_us: int, *, may_stop: bool = False
     ) -> list[tuple[Row, _Attempt]]:
         """Attempt the rows, those of a stream in order, and return each with its result."""
-        by_stream = defaultdict[str, list[Row]](list)
+        by_stream, simulated = defaultdict[str, list[Row]](list), SIMULATED.get()
         for row in sorted(rows, key=attrgetter("at_us")):
             by_stream[row.stream].append(row)
 
         async def attempt(own: list[Row]) -> list[tuple[Row, _Attempt]]:
             turn = _Turn(now_us)
+            SIMULATED.set(simulated)  # A new thread has not inherited it.
             # During an outage, a stop would otherwise wait for the timeouts of a whole round.
             return [
                 (row, await self._attempt(turn, row))
@@ -245,9 +249,8 @@ class TimerWorker(Runner):
                 cause = await self._listing_of(row) if row.at_us <= turn.now_us else None
                 not_fired = await in_span(self._runtime, cause, self._execute(turn, row.stream, own))
             except Exception as error:
-                raise_if_interrupt(error)
                 is_foreign = error is not turn.handler_error
-                if row.at_us > turn.now_us or (is_foreign and isinstance(error, _PERMANENT)):
+                if row.at_us > turn.now_us or is_interrupt(error) or (is_foreign and isinstance(error, _PERMANENT)):
                     raise  # The store has failed, and not this timer.
                 turn.has_outage = is_foreign and isinstance(error, _TEMPORARY)
                 turn.failed.add(turn.chosen)
@@ -296,10 +299,11 @@ class TimerWorker(Runner):
         except Exception as error:
             turn.handler_error = error
             raise
+        decision = [Fired(timer.name, timer.at), *decision]
         again = timers_to_write({}, decision) or {}
         if timer.name in again and again[timer.name] <= timer.at:
             raise InvalidArgument(f"timer {timer.name!r} may be set again only for a later time")
-        return [[Fired(timer.name, timer.at), *decision]]
+        return [decision]
 
 
 def _postponed(row: Row, now_us: int, error: Exception) -> Row:
@@ -308,14 +312,17 @@ def _postponed(row: Row, now_us: int, error: Exception) -> Row:
     return row._replace(wake_us=now_us + pause_s * 1_000_000, failures=row.failures + 1)
 
 
+def follows_clock(advance: timedelta, elapsed_s: float) -> bool:
+    """Return whether the times of a chain of timers, which took `elapsed_s` to fire, advance only with the clock."""
+    is_regular = advance and not advance.microseconds % 1000  # Such steps are chosen, and not read from a clock.
+    return not is_regular and advance.total_seconds() <= 2 * elapsed_s
+
+
 def _check_progress(stream: str, firings: Sequence[tuple[datetime, float]]) -> None:
     """Refuse timers whose times advance only with the clock. `firings`: those times, each with that of its firing."""
     times = [at for at, _ in firings]
-    advance = max(times) - max(times[: len(times) // 2])
-    # Short steps of whole milliseconds are chosen, and not read from a clock.
-    is_regular = advance and not advance.microseconds % 1000
-    if not is_regular and advance.total_seconds() <= 2 * (firings[-1][1] - firings[0][1]):
+    if follows_clock(max(times) - max(times[: len(times) // 2]), firings[-1][1] - firings[0][1]):
         raise InvalidArgument(
             f"fire_due would not end: the timers of stream {stream!r} are set again and again for about the same time. "
-            "Let the handler compute the next time from `timer.at`, and not from the present"
+            "Let the handler use Timer.after, or compute the next time from `timer.at`"
         )

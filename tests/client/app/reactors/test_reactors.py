@@ -28,7 +28,7 @@ from rewind import InvalidArgument
 from rewind.app import AsyncCommands, AsyncReactor, Codec, Erased, Reactor, Timer, UndecodableEvent
 from rewind.app.base.runtimes import resolve
 from rewind.app.commands import stream_commands
-from rewind.app.reactors import reactor_worker
+from rewind.app.reactors import actions, reactor_worker
 from rewind_node.core import retention
 
 TIMER = Timer("t", datetime(2999, 1, 1, tzinfo=UTC))
@@ -130,7 +130,7 @@ def test_a_receipt_keeps_the_timers_and_a_form_valid(store, running):
 def test_the_key_of_a_reaction_never_changes():
     cause = rewind.Event("order-1", 2, "Placed", b"", 3, 4, 5, b"", None)
 
-    assert reactor_worker.reaction_key("reserve", cause, "stock-pen").hex() == "cf84f69a2284815ab8a85c1a"
+    assert actions.reaction_key("reserve", cause, "stock-pen").hex() == "cf84f69a2284815ab8a85c1a"
 
 
 @pytest.mark.slow

@@ -1,0 +1,61 @@
+"""Actions: what a worker does for an event. A reactor executes commands, and an effect worker calls a function.
+
+Their keys must never change. Erasure removes an ID, and an expired stream uses its versions again, so they have a time.
+"""
+
+import inspect
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, NamedTuple
+
+from rewind.app.base.background import check_function
+from rewind.app.base.runtimes import CONCURRENCY, Runtime
+from rewind.app.base.timer_events import as_simulated
+from rewind.app.commands.command_ids import event_ids, key_of
+from rewind.app.commands.stream_commands import Executor, on_state
+from rewind.arguments import check_stream
+from rewind.errors import InvalidArgument
+from rewind.events import Event
+
+BATCH_EVENTS = 128  # four rounds of the runtime's concurrent commands, well within the wait of a rebalancing
+
+
+class Action(NamedTuple):
+    """The work of one `kind` of worker: `run(value, event)`, for at most `batch_events` in a batch."""
+
+    kind: str
+    runtime: Runtime
+    batch_events: int
+    run: Callable[[object, Event], Awaitable[None]]
+
+
+def reaction_key(name: str, cause: Event, target: str) -> bytes | None:
+    """Return the key of a reactor's command."""
+    return key_of(f"{cause.version}:{cause.timestamp}", "reactor", name, cause.stream, target)
+
+
+def reaction(executor: Executor[Any, Any], name: str, react: Callable[[Any, Event], object]) -> Action:
+    """Return a reactor's action. A target stores each command's key, so a redelivery changes nothing."""
+    if inspect.iscoroutinefunction(react) or not callable(react):
+        raise InvalidArgument("react must be a plain function of (value, event), also with asyncio")
+
+    async def run(value: object, cause: Event) -> None:
+        commands = react(value, as_simulated(cause))
+        if not isinstance(commands, Mapping) or not all(map(callable, commands.values())):
+            raise InvalidArgument("react must return a mapping of streams to `decide` functions, or {} to do nothing")
+        metadata = executor.model.propagated(cause.metadata) | {"causation_id": f"{cause.stream}:{cause.version}"}
+        for target, decide in [(check_stream(target), decide) for target, decide in commands.items()]:
+            await executor.execute_reaction(target, on_state(decide), reaction_key(name, cause, target), metadata)
+
+    return Action("reactor", executor.runtime, BATCH_EVENTS, run)
+
+
+def effect(runtime: Runtime, name: str, perform: Callable[[Any, Event, str], object]) -> Action:
+    """Return an effect worker's action. All calls of a batch begin at once, before their partition can have moved."""
+    check_function(runtime, "perform", "value, event, key", perform, "AsyncEffects")
+    context = runtime.store._target.context  # noqa: SLF001 - no public attribute has its name
+
+    async def run(value: object, cause: Event) -> None:
+        [key] = event_ids(key_of(f"{cause.version}:{cause.timestamp}", "effect", context, name, cause.stream), 1)
+        await runtime.call_hook(perform, value, as_simulated(cause), str(key))
+
+    return Action("effect worker", runtime, CONCURRENCY, run)

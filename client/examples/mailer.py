@@ -1,11 +1,10 @@
 """A mailer: a welcome letter for every customer, written by as many of these programs as you like.
 
-The programs are members of one consumer group, so they share the customers, and the others take over when one is
-killed. Delivery is at least once, so an event can arrive twice. The handler is idempotent: it names the letter after
-the event's ID, and does not write a letter that exists.
+The programs run one effect worker, so they share the customers, and the others take over when one is killed. Delivery
+is at least once, so an event can arrive twice. The letter is named after the event's key, and is not written again.
 
-An event with an invalid address is parked, or dead-lettered (`rewind --context shop group parked mailer`). While
-letters cannot be written, events are rejected with `nack` and redelivered a little later. Run several:
+While letters cannot be written, events are retried. An invalid address would fail each time, so it is recorded as an
+event instead. Run several:
 
     python client/examples/mailer.py --register 100
     python client/examples/mailer.py outbox &
@@ -13,77 +12,59 @@ letters cannot be written, events are rejected with `nack` and redelivered a lit
 """
 
 import argparse
-import json
 import os
-from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from pathlib import Path
 
 import rewind
-from rewind import Delivery, Event, NewEvent
+from rewind.app import Codec, Commands, Effects, Erased
 
 CONTEXT = "shop"
-GROUP = "mailer"
-REGISTERED = "CustomerRegistered"
-THREADS = 4
-RETRY_AFTER_S = 2.0
 
 
-class NoAddressError(Exception):
-    """The event's address is invalid."""
+@dataclass
+class CustomerRegistered:
+    """A new customer."""
+
+    address: str
+
+
+@dataclass
+class AddressRefused:
+    """The customer can get no letters."""
+
+
+CODEC = Codec(CustomerRegistered | AddressRefused | Erased)
 
 
 def register(store: rewind.Store, count: int) -> None:
     """Register customers; every tenth gives a bad address."""
     for number in range(count):
         address = f"customer{number}@example.org" if (number + 1) % 10 else "nowhere"
-        store.append(f"customer-{number}", NewEvent(REGISTERED, json.dumps({"address": address}).encode()))
+        store.append(f"customer-{number}", CODEC.encode(CustomerRegistered(address)))
 
 
-def letter(event: Event) -> str:
-    """Return the letter to write."""
-    address = json.loads(event.data)["address"]
-    if "@" not in address:
-        raise NoAddressError(f"{address!r} is no address")
-    return f"To: {address}\nSubject: Welcome\n\nYou are customer {event.stream}.\n"
+def mailer(store: rewind.Store, outbox: Path) -> Effects:
+    """Return the worker that writes the letters, several at a time."""
+    customers = Commands(store, CODEC, int, lambda count, _: count + 1)
+
+    def welcome(value: object, event: rewind.Event, key: str) -> None:
+        if not isinstance(value, CustomerRegistered):  # A forgotten customer comes as `Erased`, and gets no letter.
+            return
+        if "@" in value.address:
+            write(outbox / f"{key}.txt", f"To: {value.address}\nSubject: Welcome\n\nYou are {event.stream}.\n")
+        else:
+            customers.execute(event.stream, lambda _: [AddressRefused()], id=key)
+
+    return Effects(store, "mailer", CODEC, welcome, prefix="customer-", after=None, skip_unknown=True)
 
 
-def write(outbox: Path, event: Event) -> None:
-    """Write an event's letter, whole or not at all, and only once."""
-    path = outbox / f"{event.id}.txt"
+def write(path: Path, letter: str) -> None:
+    """Write a letter, whole or not at all, and only once."""
     if not path.exists():
         draft = path.with_suffix(f".{os.getpid()}")
-        draft.write_text(letter(event))
+        draft.write_text(letter)
         draft.rename(path)
-
-
-def handle(outbox: Path, delivery: Delivery) -> None:
-    """Handle one event, and settle its delivery."""
-    try:
-        if not delivery.event.erased:  # A forgotten customer gets no letter. The filter leaves tombstones out.
-            write(outbox, delivery.event)
-    except NoAddressError as error:
-        delivery.park(error)
-    except OSError:
-        delivery.nack(retry_after=RETRY_AFTER_S)
-    else:
-        delivery.ack()
-
-
-def work(store: rewind.Store, outbox: Path) -> None:
-    """Write letters without end, several at a time; those of one customer one after the other."""
-
-    def run(group: rewind.Group) -> None:
-        for delivery in group:
-            handle(outbox, delivery)
-
-    with (
-        store.group(GROUP, types=[REGISTERED], prefix="customer-") as group,
-        ThreadPoolExecutor(THREADS) as threads,
-    ):
-        try:
-            list(threads.map(run, [group] * THREADS))
-        finally:
-            group.close()  # ends the threads, too
 
 
 def main(arguments: list[str] | None = None) -> None:
@@ -103,7 +84,7 @@ def main(arguments: list[str] | None = None) -> None:
         print(f"{options.register} customers registered", flush=True)
         if options.outbox is not None:
             options.outbox.mkdir(parents=True, exist_ok=True)
-            work(store, options.outbox)
+            mailer(store, options.outbox).run()
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ Run it against `rewind-node dev`. It writes `shop.db` and `timers.db` into the c
 import argparse
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from sqlite3 import Connection
 from uuid import uuid4
 
@@ -53,7 +53,7 @@ def place(status: str, buyer: str) -> list[Order | Timer]:
     """Place an order, which must be paid in time."""
     if status:
         raise ValueError("the order exists")
-    return [Placed(buyer), Timer("unpaid", datetime.now(UTC) + TIME_TO_PAY)]
+    return [Placed(buyer), Timer.after("unpaid", TIME_TO_PAY)]
 
 
 def pay(status: str, cents: int) -> list[Order | Timer]:

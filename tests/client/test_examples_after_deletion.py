@@ -4,7 +4,6 @@ import re
 import runpy
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock, call
 
 import pytest
 
@@ -76,12 +75,11 @@ def test_the_web_application_keeps_an_order_that_has_lost_only_fields(store):
 
 
 def test_no_example_parses_a_forgotten_customer(store, tmp_path):
-    store.append("customer-1", NewEvent("Registered", b"{}"))
+    store.append("customer-1", NewEvent("CustomerRegistered", b'{"address":"ada@example.org"}'))
     store.erase("customer-1", rewind.ALL)
     erased, tombstone = store.read("customer-1")
-    delivery = Mock(event=erased)
 
-    example("mailer").handle(tmp_path, delivery)
+    example("mailer").mailer(store, tmp_path).catch_up()
 
-    assert (delivery.method_calls, list(tmp_path.iterdir())) == ([call.ack()], [])
+    assert (store.group_status("mailer").parked, list(tmp_path.iterdir())) == (0, [])
     assert example("customers_and_orders").revenue_by_country([erased, tombstone]) == {}

@@ -15,7 +15,6 @@ pytestmark = pytest.mark.processes
 
 MAILER = Path(__file__).parents[3] / "client" / "examples" / "mailer.py"
 CUSTOMERS = 200
-BAD_ADDRESSES = CUSTOMERS // 10
 
 
 def start(cluster: RealCluster, *arguments: str) -> "subprocess.Popen[str]":
@@ -46,21 +45,20 @@ def test_each_customer_gets_one_letter_though_mailers_are_killed(cluster: RealCl
     operator = rewind.connect(f"rewind://{cluster.servers}/shop", timeout=30)
     with operator:
         eventually(lambda: operator.group_status("mailer").lag == 0, "the cluster knows")
-        parked = operator.parked("mailer")
+        refused = [event.stream for event in operator.read_all(types=["AddressRefused"])]
 
     kill(second)
     kill(third)
     assert output == f"{CUSTOMERS} customers registered\n"
     assert sorted(letters(outbox)) == sorted(expected)
-    assert len(parked) == BAD_ADDRESSES
-    assert {each.reason for each in parked} == {"NoAddressError: 'nowhere' is no address"}
+    assert sorted(refused) == sorted(f"customer-{number}" for number in range(9, CUSTOMERS, 10))
 
 
 def test_an_interrupted_mailer_hands_over_at_once(cluster: RealCluster, tmp_path: Path) -> None:
     first = start(cluster, "--register", "20", str(tmp_path))
     eventually(lambda: len(letters(tmp_path)) == 18, "the letters are written")
     with rewind.connect(f"rewind://{cluster.servers}/shop", timeout=30) as operator:
-        eventually(lambda: operator.group_status("mailer").lag == 0, "the last customer, who gets none, is parked")
+        eventually(lambda: operator.group_status("mailer").lag == 0, "the last customer, who gets none, is refused")
 
         first.send_signal(2)
         output, _ = first.communicate(timeout=20)

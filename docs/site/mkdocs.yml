@@ -60,6 +60,7 @@ nav:
       - When you need it:
           - develop/timers.md
           - develop/reactors.md
+          - develop/effects.md
           - develop/groups.md
           - develop/tags.md
           - develop/long-streams.md
@@ -75,6 +76,7 @@ nav:
           - develop/order.md
       - Frameworks and languages:
           - develop/django.md
+          - develop/flask.md
           - develop/eventsourcing.md
           - develop/typescript.md
           - develop/http.md

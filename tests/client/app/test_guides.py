@@ -6,11 +6,16 @@ import re
 import runpy
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta
+from functools import partial
 from pathlib import Path
+from random import Random
 from types import SimpleNamespace
+from unittest.mock import Mock
 from zoneinfo import ZoneInfo
 
+import psycopg
 import pytest
 
 from rewind import NewEvent, app
@@ -30,7 +35,7 @@ def test_the_examples_of_the_pages_run(url, tmp_path, monkeypatch):
     Path("pages.py").write_text("".join(blocks), "utf-8")
 
     with runpy.run_path("pages.py")["store"] as store:
-        assert len(list(store.streams())) == 12
+        assert len(list(store.streams())) == 10
 
 
 def run_blocks(names, titles, folder, **given):
@@ -48,34 +53,95 @@ def folder(url, tmp_path, monkeypatch):
     return tmp_path
 
 
-def test_a_held_stream_is_applied_once_when_it_is_released(folder):
-    page = run_blocks("commands projections", "order view hold", folder)
-    view = app.Projection(
-        page["store"], "rentals", page["codec"], page["rentals"], page["show_or_hold"], prefix="rental-"
+@pytest.fixture
+def holding(folder, server):
+    """Run the recipe for holding back a stream on PostgreSQL. `show` refuses a long name and a large amount."""
+
+    def show(tx, value, event):
+        match type(value).__name__:
+            case "Placed":
+                tx.execute("INSERT INTO orders VALUES (%s, %s, 0)", (event.stream, value.buyer))
+            case "Paid":
+                tx.execute("UPDATE orders SET cents = cents + %s WHERE id = %s", (value.cents, event.stream))
+
+    def query(statement):
+        with database() as tx:
+            return (cursor := tx.execute(statement)).description and cursor.fetchall()
+
+    database, view = partial(psycopg.connect, server), SimpleNamespace()
+    titles = "order hold rebuild-stream"
+    page = SimpleNamespace(
+        **run_blocks("commands projections", titles, folder, show=show, database=database, view=view)
     )
-
-    with page["store"] as store, page["rentals"]() as tx:
-        with pytest.raises(OverflowError):
-            page["release"]("rental-1")
-        store.erase("rental-1", [2])
-        view.catch_up()
-        store.append("rental-1", page["codec"].encode(page["Paid"](100)))
-        page["release"]("rental-1")
-        view.catch_up()
-
-        assert tx.execute("SELECT cents FROM orders ORDER BY id").fetchall() == [(105,), (7,)]
-        assert tx.execute("SELECT * FROM held").fetchall() == []
+    query("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+    query("CREATE TABLE orders (id text PRIMARY KEY, buyer text, cents int); CREATE INDEX ON orders (buyer)")
+    query(page.SCHEMA)
+    page.view = app.Projection(page.store, "rentals", page.codec, database, page.show_or_hold, prefix="rental-")
+    view.wait_for, page.query = partial(page.view.wait_for, timeout=60), query
+    with page.store:
+        page.orders.execute("rental-1", lambda _: [page.Placed("Ada"), page.Paid(2**40), page.Paid(5)])
+        page.orders.execute("rental-2", lambda _: [page.Placed("Bob"), page.Paid(7)])
+        page.view.catch_up()
+        yield page
 
 
-def test_a_held_stream_can_be_released_after_a_truncation_and_twice(folder):
-    page = run_blocks("commands projections", "order view hold", folder)
+def release(page, stream):
+    with page.database() as tx:
+        page.release(tx, stream)
 
-    with page["store"] as store, page["rentals"]() as tx:
-        store.truncate_stream("rental-1", before=3)
-        page["release"]("rental-1")
-        page["release"]("rental-1")
 
-        assert tx.execute("SELECT cents FROM orders ORDER BY id").fetchall() == [(5,), (7,)]
+@pytest.mark.slow
+def test_a_held_stream_is_applied_once_when_it_is_released(holding):
+    with pytest.raises(psycopg.DataError):
+        release(holding, "rental-1")
+    holding.store.erase("rental-1", [2])
+    holding.view.catch_up()
+    holding.store.append("rental-1", holding.codec.encode(holding.Paid(100)))
+    release(holding, "rental-1")
+    holding.view.catch_up()
+
+    assert holding.query("SELECT cents FROM orders ORDER BY id") == [(105,), (7,)]
+    assert holding.query("SELECT * FROM held") == []
+
+
+@pytest.mark.slow
+def test_a_held_stream_can_be_released_after_a_truncation_and_twice(holding):
+    holding.store.truncate_stream("rental-1", before=3)
+    release(holding, "rental-1")
+    release(holding, "rental-1")
+
+    assert holding.query("SELECT cents FROM orders ORDER BY id") == [(5,), (7,)]
+
+
+@pytest.mark.slow
+def test_a_text_that_an_index_refuses_holds_only_its_stream(holding):
+    for number, buyer in enumerate([Random(1).randbytes(1500).hex(), "A\0B", "Cleo"], 3):
+        holding.store.append(f"rental-{number}", holding.codec.encode(holding.Placed(buyer)))
+
+    holding.view.catch_up()
+
+    assert holding.query("SELECT buyer FROM orders ORDER BY id") == [("Ada",), ("Bob",), ("Cleo",)]
+    assert holding.query("SELECT * FROM held ORDER BY 1") == [
+        ("rental-1", 2, 3),
+        ("rental-3", 1, 1),
+        ("rental-4", 1, 1),
+    ]
+
+
+@pytest.mark.slow
+def test_one_streams_rows_are_rebuilt_while_it_gets_events(holding):
+    def pay():
+        return [holding.store.append("rental-2", holding.codec.encode(holding.Paid(1))) for _ in range(200)][-1]
+
+    holding.query("UPDATE orders SET cents = -1")
+    with holding.view, ThreadPoolExecutor(1) as thread:
+        paying = thread.submit(pay)
+        holding.rebuild_stream("rental-2")
+        while not paying.done():
+            holding.rebuild_stream("rental-2")
+        holding.view.wait_for(paying.result().token, timeout=60)
+
+    assert holding.query("SELECT cents FROM orders ORDER BY id") == [(-1,), (207,)]
 
 
 def test_the_daily_timer_keeps_its_local_hour(store, folder):
@@ -117,6 +183,26 @@ def test_the_check_before_a_deployment_fails_for_a_bad_event_and_for_none(store,
         codes.append(ended.value.code)
 
     assert codes == [1, 0, 1]
+
+
+def test_the_check_before_a_deployment_fails_if_a_repair_skips_more_than_is_known(store, folder, monkeypatch):
+    paid = run_blocks("deploying", "domain.py", folder)["Paid"]
+    codec = app.Codec(paid, repair={paid: lambda _: None})
+    monkeypatch.setitem(sys.modules, "domain", SimpleNamespace(ORDER_CODEC=codec))
+    store.append("order-1", NewEvent("Paid", b"{}"))
+
+    with pytest.raises(SystemExit, match="1"):
+        run_blocks("deploying", "check.py", folder)
+    with pytest.raises(SystemExit, match="0"):
+        exec((folder / "page.py").read_text().replace("EVENTS = 0", "EVENTS = 1"), {})  # noqa: S102
+
+
+def test_the_example_of_effects_sends_one_mail(store, folder):
+    service = Mock()
+
+    run_blocks("reactors effects", "reserve confirm", folder, store=store, mail_service=service)
+
+    assert [each.args for each in service.send.call_args_list] == [("We have your pen.",)]
 
 
 def test_the_example_of_settle_passes(store, folder):
@@ -168,7 +254,7 @@ def test_the_shop_shows_an_order_and_forgets_its_buyer(url, tmp_path, monkeypatc
     assert capsys.readouterr().out == "Ada Placed\nReserved\nAda Paid\nNone Paid\n"
 
 
-@pytest.mark.parametrize("name", ["Commands", "Projection", "Reactor", "Timers"])
+@pytest.mark.parametrize("name", ["Commands", "Effects", "Projection", "Reactor", "Timers"])
 def test_the_asyncio_classes_have_the_same_methods_and_arguments(name):
     def methods(cls):
         return {

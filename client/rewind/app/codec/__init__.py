@@ -12,6 +12,7 @@ from uuid import UUID
 
 import msgspec
 
+from rewind.app.base.interrupts import ignoring_errors, is_interrupt, raise_if_interrupt, succeeds
 from rewind.app.base.logs import log
 from rewind.app.codec.checking import CheckReport, Findings, UnreadKeys
 from rewind.app.codec.comparison import lost_field
@@ -19,7 +20,7 @@ from rewind.app.codec.decoders import ClassDecoder, FunctionDecoder
 from rewind.app.codec.fields import field_names, union_members
 from rewind.app.codec.layouts import layout_of
 from rewind.app.codec.personal import Personal, PersonalFields, overlap
-from rewind.app.codec.serialization import serialize
+from rewind.app.codec.serialization import serialize, why_unstorable
 from rewind.app.codec.tagging import Tagger
 from rewind.arguments import bounded, check_flag, check_type
 from rewind.errors import InvalidArgument, RewindError
@@ -155,7 +156,7 @@ class Codec(Generic[E]):
         if not isinstance(repair, Mapping) or not all(
             callable(each) and not inspect.iscoroutinefunction(each) for each in repair.values()
         ):
-            raise InvalidArgument("`repair` must give plain functions, as in {Paid: fix} or {Paid: lambda data: None}")
+            raise InvalidArgument("`repair` must give plain functions, as in {Paid: fix}")
         if unknown := [key for key in repair if key not in self._readers and key not in self._names]:
             raise InvalidArgument(f"`repair` names {unknown[0]!r}, which is no class or stored name that is read")
         by_class = {name: repair[how] for name, how in self._readers.items() if isinstance(how, type) and how in repair}
@@ -176,13 +177,17 @@ class Codec(Generic[E]):
         try:
             data = serialize(value, omit_unset=self._omit_unset)
         except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError) as error:
-            raise InvalidArgument(f"a field of {type(value).__name__} cannot be stored as JSON") from error
+            if succeeds(serialize, value, omit_unset=self._omit_unset):  # pydantic hides an interrupt in its error.
+                raise
+            raise InvalidArgument(why_unstorable(value)) from error
         try:
             copy, problem = self._decoders[name].decode(data), None
         except Exception as error:  # noqa: BLE001 - validators may raise anything
+            raise_if_interrupt(error)
             copy, problem = None, self._summary(error)
         if problem is not None or type(copy) is not type(value):
-            advice = "give each field a value of its declared type" + self._omit_unset * ", and set discriminators"
+            advice = "give each field a value of its declared type, let an ID's class accept its stored value, "
+            advice += "and declare no subclass of dict, list or set" + self._omit_unset * ", and set discriminators"
             raise _UnreadableEvent(
                 stream, version, name, f"cannot be read back ({problem or 'another class'}): {advice}"
             )
@@ -210,7 +215,9 @@ class Codec(Generic[E]):
         else:
             try:
                 value: E = decoder.decode(event.data)
-            except Exception as error:  # noqa: BLE001 - validators and the functions in `old` may raise anything
+            except Exception as error:  # Validators and the functions in `old` may raise anything.
+                if is_interrupt(error) or succeeds(decoder.decode_unchecked, event.data):  # Bad data fails each time.
+                    raise
                 reason = "it begins with a byte order mark" if event.data.startswith(BOM_UTF8) else self._summary(error)
             else:
                 if type(value) in self._names:
@@ -228,6 +235,7 @@ class Codec(Generic[E]):
         try:
             value: E | None = decoder.decode(event.data)
         except Exception as error:  # noqa: BLE001 - it may raise anything
+            raise_if_interrupt(error)
             reason += f", and its function in `repair` has raised {type(error).__name__}"
         else:
             if value is None or type(value) in self._names:
@@ -241,12 +249,7 @@ class Codec(Generic[E]):
 
     def _fits(self, event: Event) -> bool:
         """Return whether an event that was read has needed no repair."""
-        try:
-            if event.type in self._repairs:
-                self._decoders[event.type].decode_unchecked(event.data)
-        except Exception:  # noqa: BLE001 - validators may raise anything
-            return False
-        return True
+        return event.type not in self._repairs or succeeds(self._decoders[event.type].decode_unchecked, event.data)
 
     def _is_skipped(self, event: Event) -> bool:
         """Return whether `decode` returns None for an event that was read."""
@@ -305,12 +308,11 @@ class Codec(Generic[E]):
 
     def _results_of(self, how: Callable[..., object], *, may_skip: bool = False) -> list[type]:
         """Return the classes that an entry of `old` or `repair` may produce."""
-        try:
+        with ignoring_errors():  # An annotation can be any expression.
             classes = [how] if isinstance(how, type) else union_members(get_type_hints(how)["return"])
-        except Exception:  # noqa: BLE001 - an annotation can be any expression
-            return list(self._names)
-        classes = [cls for cls in classes if not (may_skip and cls is NoneType)]
-        return classes if all(cls in self._names for cls in classes) else list(self._names)
+            classes = [cls for cls in classes if not (may_skip and cls is NoneType)]
+            return classes if all(cls in self._names for cls in classes) else list(self._names)
+        return list(self._names)
 
     def _name_of(self, cls: type) -> str:
         if cls not in self._names:

@@ -8,13 +8,13 @@ translated at their first use, and `forget` refuses those that turn out to lead 
 """
 
 import inspect
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
-from contextlib import suppress
 from functools import cached_property
 from types import NoneType
 from typing import Any, get_args, get_origin, get_type_hints
 
+from rewind.app.base.interrupts import ignoring_errors
 from rewind.app.codec.fields import field_names, is_model, stored_fields, union_members
 from rewind.app.codec.layouts import converts_keys, layout_of
 from rewind.arguments import with_client_errors
@@ -46,6 +46,8 @@ class PersonalFields:
         self._readers, self._results, self._repaired, self._tags = readers, results, repaired, tags
         self._classes = {each for each in readers.values() if isinstance(each, type)}
         self._converted = [name for name, each in readers.items() if each and not isinstance(each, type)]
+        # Whether an event may be stored with an ID that no class would accept.
+        self.has_undeclared_ids = bool(repaired) or not all(isinstance(each, type) for each in readers.values())
         self._check_declarations()
         untranslated = self._owners(lambda _, field: [field]).values()
         self.labels = {owner: tags[owner] for owners in untranslated for owner in owners.values()}
@@ -135,6 +137,10 @@ class PersonalFields:
                 elif field in self._declared.get(cls, ()) and not any(layout_of(cls).paths_of(field)):
                     found[owner] = f"{_no_field(cls, field)}: correct it, or list a former key under {name!r}"
         return found
+
+    def types_of(self, owner: str) -> list[tuple[type, Any]]:
+        """Return each class that has an owner, with each type that it declares for the owner's IDs."""
+        return [(cls, each) for cls in self._classes if _has(cls, owner) for each in _id_types(_annotation(cls, owner))]
 
     def paths_of(self, field: str) -> set[str]:
         """Return the paths under which any class stores a field."""
@@ -232,7 +238,17 @@ def _member_may_have(member: Any, path: str, outer: tuple[object, ...]) -> bool:
     return not (issubclass(cls, Mapping) and get_args(member)) or _may_have(get_args(member)[-1], rest)
 
 
+def _id_types(annotation: Any, *, is_item: bool = False) -> Iterator[Any]:
+    for member in union_members(annotation):
+        if hasattr(member, "__supertype__"):  # of a `NewType`
+            yield from _id_types(member.__supertype__, is_item=is_item)
+        elif not is_item and get_origin(member) in (list, tuple, set, frozenset, Sequence, AbstractSet):
+            yield from (each for item in get_args(member) or [Any] for each in _id_types(item, is_item=True))
+        elif member not in (NoneType, ...):
+            yield get_origin(member) or member
+
+
 def _annotation(cls: Any, name: str) -> Any:
-    with suppress(Exception):  # An annotation can be any expression.
+    with ignoring_errors():  # An annotation can be any expression.
         return cls.model_fields[name].annotation if is_model(cls) else get_type_hints(cls)[name]
     return Any

@@ -6,7 +6,6 @@ default. Any other value is either a placeholder, which some code has filled in,
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
 from functools import lru_cache
 from itertools import islice
@@ -14,7 +13,9 @@ from typing import Any
 
 import msgspec
 
+from rewind.app.base.interrupts import ignoring_errors
 from rewind.app.codec.fields import CLASSES_MAX, stored_fields
+from rewind.app.codec.id_types import plain_id
 from rewind.app.codec.probing import (
     REMOVED,
     Member,
@@ -54,7 +55,7 @@ def values_at(value: Any, path: str) -> Iterator[object]:
 
 
 def _text(key: object) -> str:
-    return str(getattr(key, "value", key))
+    return str(getattr(plain_id(key), "value", plain_id(key)))
 
 
 def is_default(cls: type, name: str, value: object) -> bool:
@@ -75,7 +76,7 @@ def defaults_of(cls: Any) -> dict[str, object]:
         found = dict(zip(cls.__struct_fields__[::-1], cls.__struct_defaults__[::-1], strict=False))
     for each in stored_fields(cls) or ():
         if isinstance(each.factory, type):
-            with suppress(Exception):  # It may need the other fields.
+            with ignoring_errors():  # It may need the other fields.
                 found[each.name] = each.factory()
     return found
 

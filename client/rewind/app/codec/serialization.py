@@ -3,13 +3,19 @@
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from datetime import date
+from functools import partial
 from typing import Any
 
 import msgspec
 
+from rewind.app.base.interrupts import succeeds
 from rewind.app.codec.comparison import ATOMS, Comparison
 from rewind.app.codec.fields import is_model, stored_fields
+from rewind.app.codec.id_types import is_id_type, plain_id
 from rewind.app.codec.user_code import reads_clock
+
+PATH_LENGTH_MAX = 100  # An error's path ends here, because an object may contain itself.
+_ARRAYS = list, tuple, set, frozenset
 
 
 def serialize(value: Any, *, omit_unset: bool) -> bytes:
@@ -31,11 +37,29 @@ def quiet_serializer(cls: Any) -> Callable[[Any], bytes]:
     return lambda value: cls.__pydantic_serializer__.to_json(value, by_alias=True, round_trip=True, warnings=False)
 
 
-# Tools that freeze the time return subclasses of `date` and `datetime`, which msgspec passes to this hook.
-def _encode_other(value: object) -> str:
-    if not isinstance(value, date):
+def why_unstorable(event: Any) -> str:
+    """Return which field of an event `serialize` fails at, and the way out. Keys are data, and so are not named."""
+    value, path, advice = event, "", "make the event a pydantic model, which stores more types"
+    if is_model(cls := type(event)):
+        dump = partial(event.model_dump_json, warnings=False)
+        path = next((name for name in cls.model_fields if not succeeds(dump, include={name})), "model_extra")
+        value, advice = getattr(event, path), "give the field a serializer and a validator"
+    while not is_model(cls) and not is_model(type(value)) and len(path) < PATH_LENGTH_MAX:
+        items = [*value, *value.values()] if isinstance(value, dict) else value if isinstance(value, _ARRAYS) else ()
+        parts = [(f".{each.name}", getattr(value, each.name, None)) for each in stored_fields(type(value)) or ()]
+        if not (bad := [part for part in parts or [("[]", each) for each in items] if not succeeds(_encode, part[1])]):
+            break
+        path, value = path + bad[0][0], bad[0][1]
+    problem = f"field {path.lstrip('.')} of {cls.__name__} cannot be stored as JSON ({type(value).__name__})"
+    return f"{problem}: give a valid text, a number or a dataclass instead, or {advice}"
+
+
+def _encode_other(value: object) -> object:
+    if isinstance(value, date):  # Tools that freeze the time return subclasses of `date` and `datetime`.
+        return value.isoformat()
+    if not is_id_type(type(value)):
         raise TypeError(f"objects of type {type(value).__name__} are not supported")
-    return value.isoformat()
+    return plain_id(value)
 
 
 _encode = msgspec.json.Encoder(enc_hook=_encode_other).encode

@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import Any, Generic, TypeVar
 
 from rewind.app.base.deadline import Deadline
+from rewind.app.base.interrupts import is_interrupt
 from rewind.app.base.runtimes import resolve
 from rewind.app.base.timer_events import Timer
 from rewind.app.codec import Metadata
@@ -92,8 +93,8 @@ class QueryCommand(Generic[S, E]):
         try:
             await self._runtime.consume(reader, take)
         except Exception as error:
-            if self._may_lag and not isinstance(error, DeadlineExceeded):  # The failing event may have been deleted.
-                return None
+            if self._may_lag and not isinstance(error, DeadlineExceeded) and not is_interrupt(error):
+                return None  # The failing event may have been deleted.
             raise
         self._deadline.left_s()  # The state may lack events. Even with all of them, no further request could be made.
         if own:
@@ -103,8 +104,8 @@ class QueryCommand(Generic[S, E]):
     async def _decide(self, decide: Callable[[S], object], state: S, reader: Any) -> Outcome[S, E] | None:
         try:
             events, values, state = self._draft(check_list("the decision", decide(Frozen(state).copy())), state)
-        except Exception:
-            if await self._confirm(reader):
+        except Exception as error:
+            if is_interrupt(error) or await self._confirm(reader):
                 raise
             return None
         if events:

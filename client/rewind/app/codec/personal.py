@@ -53,8 +53,8 @@ class PersonalFields:
         self.labels = {owner: tags[owner] for owners in untranslated for owner in owners.values()}
         if any(TAGS_PREFIX + label in owners for label in self.labels.values() for owners in untranslated):
             raise InvalidArgument("an owner's tag cannot be personal: name persons by an ID that may stay")
-        # The stored names whose events may name a person. Nothing is known about the fields of a skipped one.
-        self.naming = {
+        # By stored name, the owners that are fields of its classes. Those of a skipped one are unknown, so it has all.
+        self.owner_fields = {
             name: own
             for name, classes in results.items()
             if (own := [each for each in self.labels if not classes or any(_has(cls, each) for cls in classes)])

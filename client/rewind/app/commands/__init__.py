@@ -140,7 +140,8 @@ class Commands(Generic[S, E]):
         and `UndecodableEvent` if an event cannot be read, with or without its fields, or would still be read with one
         of them. It is not atomic: after any other error, repeat the call.
         """
-        forgetting = Forgetting(self._executor.runtime, self._executor.model.codec, persons, prefix, skip)
+        codec = self._executor.model.codec._view()  # noqa: SLF001 - of this package
+        forgetting = Forgetting(self._executor.runtime, codec, persons, prefix, skip)
         return run_blocking(forgetting.run(dry_run=dry_run))
 
 
@@ -216,7 +217,8 @@ class AsyncCommands(Generic[S, E]):
         self, *persons: str, prefix: str = "", skip: Iterable[str] = (), dry_run: bool = False
     ) -> dict[str, ErasedFields]:
         """See `Commands.forget`."""
-        forgetting = Forgetting(self._executor.runtime, self._executor.model.codec, persons, prefix, skip)
+        codec = self._executor.model.codec._view()  # noqa: SLF001 - of this package
+        forgetting = Forgetting(self._executor.runtime, codec, persons, prefix, skip)
         return await forgetting.run(dry_run=dry_run)
 
 

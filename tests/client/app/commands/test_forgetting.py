@@ -13,7 +13,7 @@ from pydantic import AliasChoices, BaseModel, Field, RootModel
 import rewind
 from rewind import ErasedFields, InvalidArgument, NewEvent
 from rewind.app import AsyncCommands, Codec, Commands, UndecodableEvent
-from rewind.app.commands import forgetting
+from rewind.app.commands.forgetting import rounds
 
 
 @dataclass
@@ -95,7 +95,7 @@ def matched(results):
 
 
 def test_persons_lose_their_fields_and_all_else_stays(store, monkeypatch):
-    monkeypatch.setattr(forgetting, "ERASED_VERSIONS_MAX", 1)
+    monkeypatch.setattr(rounds, "ERASED_VERSIONS_MAX", 1)
     write(store, "a", Shipped("Elm"), Placed(7, name="Ada"), Shipped("Elm"))
     write(store, "b", Placed(70, name="Bob"), Shipped("Oak"))
     write(store, "c", Sent(70, 8, "Bob", "Cleo"))
@@ -225,7 +225,7 @@ def test_copies_made_meanwhile_are_erased_and_only_new_data_makes_it_give_up(sto
         return erase(*arguments)
 
     monkeypatch.setattr(rewind.Store, "erase_fields", copy_and_erase)
-    monkeypatch.setattr(forgetting, "ROUNDS_MAX", 3)
+    monkeypatch.setattr(rounds, "ROUNDS_MAX", 3)
     write(store, "a", Referred(7), Shipped("Elm"))
 
     assert matched(commands(store).forget("customer:7")) == {"a": {"address": 2}}

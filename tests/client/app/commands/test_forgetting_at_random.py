@@ -2,8 +2,10 @@
 
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import field, make_dataclass
 from itertools import count
+from random import Random
 from types import new_class
 from typing import Annotated, Generic, NewType, TypeVar
 from uuid import UUID
@@ -18,8 +20,12 @@ from long_runs import scaled
 from pydantic.alias_generators import to_camel, to_pascal
 from typing_extensions import TypeAliasType, TypedDict
 
-from rewind import NewEvent
+from rewind import Event, InvalidArgument, NewEvent
 from rewind.app import Codec, Commands, UndecodableEvent
+from rewind.app.commands.forgetting.ownership import Ownership
+from rewind.app.commands.forgetting.search import Candidates
+from rewind_cluster.deletion.erasure import ERASED_ID, ERASED_METADATA
+from rewind_cluster.tags import EMPTY_MAP, join_tags
 
 T = TypeVar("T")
 NUMBERS = count()
@@ -137,3 +143,53 @@ def test_a_declared_value_is_erased_or_refused_and_all_else_stays(store, event, 
                 commands.forget(person, prefix=prefix)
         else:
             assert commands.forget(person, prefix=prefix)[f"{prefix}old"].matched == {"who": 1}
+
+
+IDS = [7, 7, 8, "7", "8", "é7", 7.0, True, None, [7], [8, 7], str(UUID(int=7)), UUID(int=7).hex, {"a": 7}]
+
+
+def draw_codec(random):
+    """Return a codec whose types have their owner in all the ways that a class, `old` or `repair` allows."""
+    owner = random.choice([int, str, UUID, Number, Name, Key, list[int], int | None, int | str])
+    default = random.choice([(), (), (7,), (8,), ("7",), (None,)])
+    fields = [("customer", owner, *default), ("name", str | None, None)]
+    placed = msgspec.defstruct("Placed", fields, rename=random.choice([None, {"customer": "id"}]))
+    shipped = msgspec.defstruct("Shipped", [("name", str | None, None)])
+
+    def convert(data):
+        return placed(data.get("who", data.get("customer")))
+
+    personal = {each: {"name": "customer"} for each in (placed, shipped, "Converted", "Skipped")}
+    repair = random.choice([{}, {placed: convert}, {shipped: convert}, {placed: lambda _: None}])
+    old = {"Renamed": placed, "Converted": convert, "Skipped": None}
+    return Codec(placed | shipped, tags={"customer": "customer"}, old=old, personal=personal, repair=repair)
+
+
+def draw_event(random, name):
+    """Return an event as any writer may have stored it: with escapes, spaces, other keys, tags, or erased."""
+    keys = random.sample(["customer", "id", "who", "other"], random.randint(0, 2))
+    values = {key: random.choice(IDS) for key in keys} | {"name": random.choice(["Ada", "Ada", 1])}
+    data = json.dumps(values, ensure_ascii=random.random() < 0.5, indent=random.choice([None, 1]))
+    data = data.replace(*random.choice([("", ""), ('"7"', r'"\u0037"'), ("customer", r"\u0063ustomer")]))
+    tags = random.sample(["customer:7", "customer:8", "customer:é7"], random.randint(0, 1))
+    event = Event("s", 1, name, data.encode(), 1, 1, 1, b"\1" * 16, join_tags(tags, EMPTY_MAP) if tags else None)
+    erased = event._replace(data=b"", packed_id=ERASED_ID, packed_metadata=ERASED_METADATA)
+    return random.choice([*[event] * 6, erased, event._replace(data=random.choice([b"[7]", b"not JSON"]))])
+
+
+@pytest.mark.parametrize("seed", range(scaled(3)))
+def test_the_search_yields_every_event_that_names_a_person(seed):
+    random, named_count = Random(seed), 0
+    for _ in range(60):
+        codec = draw_codec(random)._view()
+        ownership = Ownership(codec, {f"customer:{random.choice([7, 7, 'é7', UUID(int=7)])}"})
+        candidates = Candidates(codec, ownership)
+        for name in sorted(ownership.types) * 10:
+            events = [draw_event(random, name) for _ in range(random.randint(1, 2))]
+            found = list(candidates.of_type(name, events))
+            for event in events:
+                with suppress(UndecodableEvent, InvalidArgument):
+                    named_count += (is_named := ownership.names_person(event))
+                    assert event in found or not is_named
+
+    assert named_count > 100

@@ -17,7 +17,7 @@ from typing_extensions import TypedDict
 import rewind
 from rewind import InvalidArgument, NewEvent
 from rewind.app import AsyncCommands, Codec, Commands, UndecodableEvent
-from rewind.app.commands import forgetting
+from rewind.app.commands.forgetting import search
 
 T = TypeVar("T")
 TAGS = {"customer": "customer"}
@@ -287,7 +287,7 @@ def test_an_owner_that_only_a_tag_has_is_refused(store, has_default):
 
 @pytest.mark.parametrize("others", [0, 30])
 def test_the_search_misses_nothing_whether_or_not_it_turns_to_a_filter(store, url, monkeypatch, others):
-    monkeypatch.setattr(forgetting, "SEARCH_EVENTS", 4)
+    monkeypatch.setattr(search, "SEARCH_EVENTS", 4)
     codec = Codec(Placed | Shipped, tags=TAGS, personal={Shipped: {"address": "customer"}})
     for stream in (*"abcdef", "x-1", "x-2"):
         events = [codec.encode(Placed(7)), *[NewEvent("Other", b"{}")] * others, codec.encode(Shipped("Elm"))]

@@ -1,0 +1,155 @@
+"""The plan of `forget` for one stream: which fields to erase in which events, and the checks before anything is erased.
+
+`Planner.plan` raises instead of returning a plan that could erase another person's field, make an event unreadable, or
+leave a declared value that a reader would still get.
+"""
+
+from collections.abc import Collection
+from contextlib import suppress
+
+from rewind.app.base.runtimes import Runtime
+from rewind.app.codec import UndecodableEvent
+from rewind.app.codec.personal import overlap
+from rewind.app.codec.probing import parts_of
+from rewind.app.codec.remains import is_stored, values_at
+from rewind.app.codec.view import CodecView
+from rewind.app.commands.forgetting.ownership import NOT_DECODED, Ownership, StreamOwners
+from rewind.calls.erasing_fields import try_removal
+from rewind.errors import InvalidArgument, Unavailable
+from rewind.events import Event
+from rewind_cluster.deletion.fields import FIELDS_MAX, ID_FIELD, METADATA_PREFIX, is_in_data
+
+READS_MAX = 20  # A stream is read twice at most, unless it keeps getting events that name new persons.
+PLACEHOLDERS_MAX = 1024  # Code fills in a few constants, unless it draws a new value for each event.
+
+Plan = dict[tuple[str, ...], list[int]]  # the fields to erase in one stream, with the versions that have just those
+
+
+class Planner:
+    """The plans of one call of `forget`. `has_erased`: that call has carried out plans before."""
+
+    def __init__(self, runtime: Runtime, codec: CodecView, ownership: Ownership) -> None:
+        self.has_erased = False
+        self._runtime = runtime
+        self._codec = codec
+        self._personal = codec.personal
+        self._ownership = ownership
+        self._persons = ownership.persons
+        self._checks: dict[tuple[str, type], tuple[dict[str, str], dict[str, str]]] = {}
+        self._placeholders: set[tuple[object, ...]] = set()  # values that were found not to be stored
+
+    async def plan(self, stream: str) -> Plan:
+        """Read a stream, and read it again if it names a new person after an event that has inherited its owner."""
+        owners, plan = StreamOwners(self._ownership), Plan()
+
+        def take(event: Event) -> None:
+            value = self._ownership.read(event)
+            candidates = owners.candidates_in(event, value)
+            if candidates and (fields := self._to_erase(event, value, candidates)):
+                plan.setdefault(fields, []).append(event.version)
+
+        for _ in range(READS_MAX):
+            await self._runtime.consume(self._runtime.store.read(stream, after=None), take)
+            if owners.finish_reading():
+                return plan
+            plan.clear()
+        raise Unavailable(f"stream {stream!r} keeps naming new persons: stop its writers, and try again")
+
+    def _to_erase(self, event: Event, value: object, candidates: dict[str, Collection[str]]) -> tuple[str, ...]:
+        """Return the persons' fields that an event still has. `candidates` has the possible tags of each owner."""
+        theirs = [owner for owner, tags in candidates.items() if not self._persons.isdisjoint(tags)]
+        if not theirs:
+            return ()
+        owners = self._personal.owners.get(event.type, {})
+        wanted = [field for field, owner in owners.items() if owner in theirs and _may_have(event.data, field)]
+        removal = try_removal(event, wanted)
+        if removal.problem:
+            raise _refusal(event, f"{removal.problem}, so its fields cannot be erased: erase all of it")
+        fields = tuple(sorted(removal.matched))
+        if unclear := [field for field in fields if not self._persons.issuperset(candidates[owners[field]])]:
+            raise InvalidArgument(
+                f"{', '.join(unclear)} in event {event.version} of stream {event.stream!r} may belong to another "
+                "person, because the stream names several, or an event's owner is missing or erased: use "
+                f"store.erase_fields for that stream, and repeat this call with skip={[event.stream]!r}"
+            )
+        if len(fields) > FIELDS_MAX:
+            raise _refusal(event, f"has over {FIELDS_MAX} personal keys and tags: declare the fields that contain them")
+        rest = event._replace(data=removal.content.data) if fields else event
+        if fields or value is NOT_DECODED:
+            whole, value = value, self._read_rest(event, rest, fields)
+            if fields and len(theirs) < len(candidates):
+                others = [owner for owner, tags in candidates.items() if tags and owner not in theirs]
+                self._check_others_stay(event, whole, value, others)
+        if event.data:
+            self._check_nothing_is_left(rest, value, theirs)
+        return () if fields and self.has_erased and self._has_only_defaults(event, value, fields) else fields
+
+    def _read_rest(self, event: Event, rest: Event, fields: Collection[str]) -> object:
+        """Return what readers will get. A repair must not hide that the erasure has made an event unreadable."""
+        decode, fits = self._codec.decode, self._codec.fits
+        with suppress(UndecodableEvent):
+            value = decode(rest)
+            if not fields or fits(rest) or (not fits(event) and (value is not None or decode(event) is None)):
+                return value
+        decode(event)  # If it is unreadable anyway, that is the error.
+        reason = f"could not be read without {', '.join(fields)}, so it keeps them"
+        raise _refusal(event, f"{reason}: give those fields a default, and let validators accept it")
+
+    def _check_others_stay(self, event: Event, whole: object, rest: object, others: Collection[str]) -> None:
+        """Refuse an erasure that would also take a stored field of these other owners."""
+        whole = self._codec.decode(event) if whole is NOT_DECODED else whole
+        attributes = self._personal.attributes_of(event.type, type(whole))
+        erased = [path for path, owner in attributes.items() if owner not in others]
+        for path in attributes:
+            if overlap(erased, path) or not (before := [*values_at(whole, path)]) or before == [*values_at(rest, path)]:
+                continue
+            if is_stored(self._codec.reader_like(event), event.data, path, attributes[path]):
+                reason = (
+                    f"would also lose {path}, which is another person's and is stored under the same key: list a key "
+                    "for each owner in `personal`, or use store.erase_fields and `skip`"
+                )
+                raise _refusal(event, reason)
+
+    def _check_nothing_is_left(self, rest: Event, value: object, theirs: Collection[str]) -> None:
+        """Refuse an event from whose remaining data a reader would still get a personal field of these owners."""
+        if (kind := (rest.type, type(value))) not in self._checks:
+            attributes = {} if value is None else self._personal.attributes_of(*kind)
+            self._checks[kind] = attributes, self._personal.mistakes_in(rest.type)
+        attributes, mistakes = self._checks[kind]
+        for owner in theirs:
+            if owner in mistakes:
+                raise InvalidArgument(f"event {rest.version} of stream {rest.stream!r} is theirs: {mistakes[owner]}")
+        for path, owner in attributes.items():
+            if getattr(value, path, ...) is None or owner not in theirs or not (values := [*values_at(value, path)]):
+                continue
+            if (placeholder := (rest.type, path, *parts_of(values))) in self._placeholders:
+                continue
+            if is_stored(self._codec.reader_like(rest), rest.data, path, owner):
+                reason = (
+                    f"would still be read with a stored value in {path}: list the keys of the JSON from which that is "
+                    f"made under {rest.type!r} in `personal`, or erase the event"
+                )
+                raise _refusal(rest, reason)
+            if len(self._placeholders) < PLACEHOLDERS_MAX:
+                self._placeholders.add(placeholder)
+
+    def _has_only_defaults(self, event: Event, rest: object, fields: Collection[str]) -> bool:
+        """Return whether a command has copied forgotten fields. Erasing their defaults again would never end."""
+        if rest is None or any(field == ID_FIELD or field.startswith(METADATA_PREFIX) for field in fields):
+            return False
+        try:
+            again = self._codec.encode(value := self._codec.decode(event))
+        except InvalidArgument:
+            return False
+        tags = {tag for tag in event.tags if not tag.startswith("$")}
+        return value == rest and again.data == event.data and tags.issubset(again.tags)
+
+
+def _may_have(data: bytes, field: str) -> bool:
+    """Return False if plain JSON lacks a field's last key. That spares the last round the slow parser of erasures."""
+    key = field.rpartition(".")[2].encode()
+    return key in data or b"\\" in data or not data.startswith(b'{"') or not is_in_data(field)
+
+
+def _refusal(event: Event, reason: str) -> UndecodableEvent:
+    return UndecodableEvent(event.stream, event.version, event.type, reason)

@@ -1,0 +1,141 @@
+"""The search for the streams that name a person. It reads all of history, because stored tags miss imported events.
+
+`Ownership.names_person` is the rule, and takes 7 µs for an event. `Candidates` first discards most events by their
+bytes, in 2 µs. It may yield too many, but must yield every event that the rule accepts, or personal data would stay.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from itertools import count, filterfalse
+from operator import attrgetter
+from uuid import UUID
+
+from rewind.app.base.interrupts import ignoring_errors
+from rewind.app.base.runtimes import Runtime
+from rewind.app.codec.remains import defaults_of
+from rewind.app.codec.view import CodecView
+from rewind.app.commands.forgetting.ownership import Ownership
+from rewind.events import Event
+from rewind_cluster.names import TYPES_MAX
+
+SEARCH_EVENTS = 256  # They are looked at together, while they are still in the processor's cache.
+UNFILTERED_SHARE_MIN = 0.25  # Below it, a filter on the nodes is faster than receiving all events.
+WEIGHED_BATCH = 16  # One batch in so many is weighed, because that takes a tenth of its time.
+EVENT_BYTES = 1024  # Receiving an event costs about as much as receiving so many bytes of its data.
+
+_PLAIN = frozenset({int, str, UUID})
+_DATA, _METADATA = attrgetter("data"), attrgetter("packed_metadata")
+
+
+class Candidates:
+    """The events that may name one of the persons."""
+
+    def __init__(self, codec: CodecView, ownership: Ownership) -> None:
+        self._codec = codec
+        self._personal = codec.personal
+        self._ownership = ownership
+        self._ids: dict[str, dict[str, set[object]]] = {}  # by type and owner
+        # An escape may spell anything.
+        self._key_texts = [b"\\u", *(f'"{key}"'.encode() for keys in ownership.keys.values() for key in keys)]
+
+    def of_type(self, name: str, events: list[Event]) -> Iterator[Event]:
+        """Yield the candidates of one type. It runs for every stored event, so it avoids loops in Python."""
+        if name not in self._ids:
+            self._ids[name] = {owner: self._ids_of(name, owner) for owner in self._personal.owner_fields.get(name, ())}
+        if self._ids[name]:
+            yield from self._with_ids(name, events)
+        if name in self._ownership.owners_after_repair:
+            yield from filterfalse(self._codec.fits, events)
+        if self._ids[name].keys() < {
+            *self._ids[name],
+            *self._ownership.owners.get(name, ()),
+        }:  # Its class lacks an owner.
+            has_key, has_tag = self._has_key, self._ownership.has_tag
+            if has_key(b"".join(map(_DATA, events))):
+                yield from (event for event in events if has_key(event.data) and self._ownership.has_id(event.data))
+            if has_tag(b"".join(filter(None, map(_METADATA, events)))):
+                yield from (event for event in events if has_tag(event.packed_metadata or b""))
+
+    def _has_key(self, data: bytes) -> bool:
+        return any(text in data for text in self._key_texts)
+
+    def _ids_of(self, name: str, owner: str) -> set[object]:
+        """Return the plain values of an owner that call for a closer look: the persons' IDs, and its defaults."""
+        prefix = f"{self._personal.labels[owner]}:"
+        texts = [person.removeprefix(prefix) for person in self._ownership.persons if person.startswith(prefix)]
+        numbers = [int(text) for text in texts if re.fullmatch(r"-?[0-9]{1,4000}", text)]
+        uuids = [UUID(text) for text in texts if re.fullmatch(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", text)]
+        defaults = [defaults_of(cls).get(owner) for cls in self._personal.classes_of(name)]
+        return {*texts, *numbers, *uuids, *(each for each in defaults if type(each) in _PLAIN)}
+
+    def _with_ids(self, name: str, events: list[Event]) -> list[Event]:
+        found = [event for event in events if not event.data]
+        whole = [event for event in events if event.data] if found else events
+        with ignoring_errors():  # `names_person` reports them, without quoting the data.
+            values = list(map(self._codec.reader_of(name), map(_DATA, whole)))
+            for owner, ids in self._ids[name].items():
+                pairs = zip(whole, map(attrgetter(owner), values), strict=True)
+                found += [event for event, person in pairs if type(person) not in _PLAIN or person in ids]
+            return found
+        return events
+
+
+class Search:
+    """The search of one call of `forget`. Each `find_streams` goes on where the last one has ended."""
+
+    def __init__(
+        self, runtime: Runtime, codec: CodecView, ownership: Ownership, prefix: str, skipped: Collection[str]
+    ) -> None:
+        self._runtime = runtime
+        self._personal = codec.personal
+        self._ownership = ownership
+        self._candidates = Candidates(codec, ownership)
+        self._prefix = prefix
+        self._skipped = skipped
+        self._checkpoint: str | None = None
+        self._streams: set[str] = set()  # These name one of the persons.
+
+    async def find_streams(self) -> list[str]:
+        """Read on to the present, and return all streams so far that name a person."""
+        types = self._ownership.types
+        is_over = False
+        # A node takes longer to pick an event than to send several unfiltered. A key confines a read to one partition.
+        if len(types) > len(self._personal.owner_fields) and "{" not in self._prefix:
+            is_over = await self._read(None, "", UNFILTERED_SHARE_MIN)
+        if not is_over:
+            await self._read(sorted(types) if len(types) <= TYPES_MAX else None, self._prefix, 0)
+        return sorted(self._streams)
+
+    async def _read(self, types: list[str] | None, prefix: str, share_min: float) -> bool:
+        """Read while the events of interest have at least a share of the weight, and return whether that was all."""
+        ownership, skipped, streams = self._ownership, self._skipped, self._streams
+        reader = self._runtime.store.read_all(after=self._checkpoint, types=types, prefix=prefix, skip_expired=True)
+        for number in count():
+            events = await self._runtime.take(reader, SEARCH_EVENTS)
+            by_type = defaultdict[str, list[Event]](list)
+            for event in events if prefix == self._prefix else filter(self._has_prefix, events):
+                by_type[event.type].append(event)
+            wanted = {name: own for name, own in by_type.items() if name in ownership.types}
+            for name, own in wanted.items():
+                for event in self._candidates.of_type(name, own):
+                    if event.stream not in streams and event.stream not in skipped and ownership.names_person(event):
+                        streams.add(event.stream)
+            if len(events) < SEARCH_EVENTS:
+                break
+            if (
+                share_min
+                and not number % WEIGHED_BATCH
+                and sum(map(_weight, wanted.values())) < share_min * _weight(events)
+            ):
+                self._checkpoint = reader.checkpoint
+                return False
+        self._checkpoint = reader.checkpoint
+        return True
+
+    def _has_prefix(self, event: Event) -> bool:
+        return event.stream.startswith(self._prefix)
+
+
+def _weight(events: list[Event]) -> int:
+    return EVENT_BYTES * len(events) + sum(map(len, map(attrgetter("data"), events)))

@@ -46,14 +46,14 @@ def test_deleting_a_sixth_of_a_full_disk_s_events_from_among_the_others_frees_th
         run.settle()
 
         assert run.members[0].used_bytes < 0.9 * before
-        assert run.append()
+        assert run.append_to_default()
         run.check_events()
 
 
 def test_an_erasure_that_needs_room_waits_and_says_so_until_a_later_deletion_has_made_room(filled):
     with filled(sizes=(200, 900), deletion="fields") as run:
         host = run.members[0]
-        host.add_file("late file", host.state.store.space.free_bytes - 5 * MIB)
+        run.leave_free(5)
         before = host.used_bytes
 
         run.delete()
@@ -68,13 +68,13 @@ def test_an_erasure_that_needs_room_waits_and_says_so_until_a_later_deletion_has
         run.check_events()
 
 
-def test_with_a_third_of_the_reserve_left_tombstones_are_refused_and_deleting_a_context_makes_room(filled):
+def test_with_a_third_of_the_reserve_left_sessions_and_tombstones_are_refused_and_deleting_a_context_helps(filled):
     with filled(sizes=(50_000, 50_000)) as run:
-        host = run.members[0]
-        host.add_file("late file", host.state.store.space.free_bytes - 8 * MIB // 3)
-        run.cluster.turns(200)
+        assert run.open_session()
+        run.leave_free(8 / 3)
         stream = next(stream for context, stream in run.events if context == DOOMED)
 
+        assert not run.open_session()
         assert not run.delete_from(stream, DeletionRequest(Tombstone.DELETED))
         run.delete()
         run.settle()
@@ -105,3 +105,28 @@ def test_many_small_deletions_on_a_full_disk_add_up_until_appends_are_accepted(f
 
         assert run.members[0].used_bytes < 0.9 * before
         assert run.append()
+
+
+@pytest.mark.parametrize(("free_mib", "count", "is_stored"), [(14.5, 80, True), (9, 40, False)])
+def test_a_large_append_fits_on_the_followers_too_or_is_refused_and_leaves_room_for_a_deletion(
+    filled, free_mib, count, is_stored
+):
+    with filled(nodes=3, sizes=(100_000, 100_000), batch=20, percent_full=0) as run:
+        run.leave_free(free_mib)
+
+        assert run.append_to(1, count) == is_stored
+
+        run.check_events()
+        run.check_that_deleting_all_makes_room()
+
+
+def test_the_index_rows_of_long_names_leave_room_for_a_deletion(filled):
+    with filled(sizes=(100_000, 100_000), percent_full=0) as run:
+        run.leave_free(40)
+
+        while run.append_to_new_streams(2000, name_bytes=250):
+            run.cluster.turns(20)
+        run.cluster.turns(15_000)
+
+        assert run.members[0].state.store.space.allows_tombstones
+        run.check_that_deleting_all_makes_room()

@@ -47,7 +47,6 @@ from rewind_node.partition.reads.range_reader import Limits, Range, RangeReader
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.replica import CHECKPOINT_STEP_BYTES, NodeServices, Replica
 from rewind_node.storage.base.page_cache import WAITING
-from rewind_node.storage.index.segment_tree import STORED_ROW_BYTES
 
 # An index checkpoint begins this often, or sooner under heavy load. That bounds the entries to reapply after a restart.
 CHECKPOINT_INTERVAL_US = 10_000_000
@@ -228,7 +227,7 @@ class DataPartition(Replica):
     def finish_checkpoint(self) -> None:
         """Write the whole applied state if there is room, so that no entry is applied again after a restart."""
         while self.index.checkpointing or self.applied > self.checkpointed:
-            if not self.index.has_room_for(self.index.streams.unwritten_bytes // STORED_ROW_BYTES):
+            if not self.index.has_room_for(self.index.streams.unwritten_bytes):
                 return
             self.index.begin_checkpoint()
             self.index.write_checkpoint(CHECKPOINT_ROWS)

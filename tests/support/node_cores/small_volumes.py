@@ -24,7 +24,14 @@ from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.control_records import ContextDeletion, PlacementChange, Retention, SettingChange
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.names import CONTROL
-from rewind_cluster.protocol.client_messages import ANY_VERSION, AppendBatch, Code, CreateContext
+from rewind_cluster.protocol.client_messages import (
+    ANY_VERSION,
+    AppendBatch,
+    Code,
+    CreateContext,
+    OpenSession,
+    SessionIs,
+)
 from rewind_node.loop import SPACE_INTERVAL_US
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.disk_reserve import DISK_RESERVE_BYTES_MIN
@@ -342,18 +349,41 @@ class Run:
                 del events[version]
         return True
 
+    def leave_free(self, mib):
+        """Let another file take all but so many MiB on each node."""
+        self.cluster.turns(200)
+        for host in self.members:
+            host.add_file("late file", host.state.store.space.free_bytes - round(mib * MIB))
+        self.cluster.turns(200)
+
     def append(self, count=None):
         """Append to each partition, and return whether all have accepted that."""
-        random, are_accepted = self.random, True
-        for partition, streams in self._streams.items():
-            context, stream = DOOMED if random.random() < self.plan.doomed_share else KEPT, random.choice(streams)
-            events = [self._event(random.randint(*self.plan.sizes)) for _ in range(count or self.plan.batch)]
-            if place := self._send(partition, context, stream, events):
-                version, self._heads[context, partition], _ = place
-                for back, (_, data) in enumerate(reversed(events)):
-                    self.events[context, stream][version - back] = place[1] - back, data
-            are_accepted &= place is not None
-        return are_accepted
+        return min([self.append_to(partition, count or self.plan.batch) for partition in self._streams])
+
+    def append_to(self, partition, count):
+        """Append so many events to a stream of a partition, and return whether that was accepted."""
+        random = self.random
+        context = DOOMED if random.random() < self.plan.doomed_share else KEPT
+        stream = random.choice(self._streams[partition])
+        events = [self._event(random.randint(*self.plan.sizes)) for _ in range(count)]
+        if place := self._send(partition, context, stream, events):
+            version, self._heads[context, partition], _ = place
+            for back, (_, data) in enumerate(reversed(events)):
+                self.events[context, stream][version - back] = place[1] - back, data
+        return place is not None
+
+    def append_to_new_streams(self, count, name_bytes):
+        """Begin so many streams in the context that is deleted from, and return whether that was accepted."""
+        names = (self.random.randbytes(name_bytes // 2).hex() for _ in range(count))
+        ones = [name for name in names if self.cluster.partition_of(name) == 1]
+        events = (Events(self.random.randbytes(16), ["Seen"], [b"{}"], None) for _ in ones)
+        parts = [AppendPart(name, ANY_VERSION, pack_events(each)) for name, each in zip(ones, events, strict=True)]
+        return self._send_parts(1, DOOMED, parts) is not None
+
+    def open_session(self):
+        """Return whether partition 1 has opened one more session."""
+        answer, _ = self._client.ask(self.cluster.await_leader(1), OpenSession, 1, self._client.deadline_us)
+        return isinstance(answer, SessionIs)
 
     def append_to_default(self):
         """Append one small event to each partition of another context, and return whether all have accepted it."""
@@ -367,17 +397,20 @@ class Run:
         return "Seen", json.dumps({"name": name, "note": note}, separators=(",", ":"))
 
     def _send(self, partition, context, stream, events, deletion=None):
-        """Return the place of an append's last event, or None if the disks are full. Other refusals are retried."""
-        client, cluster = self._client, self.cluster
         types, datas = zip(*events, strict=True)
         ids = self.random.randbytes(16 * len(events))
         part = AppendPart(
             stream, ANY_VERSION, pack_events(Events(ids, list(types), [each.encode() for each in datas], None))
         )
+        return self._send_parts(partition, context, [part], deletion)
+
+    def _send_parts(self, partition, context, parts, deletion=None):
+        """Return the place of an append's last event, or None if the disks are full. Other refusals are retried."""
+        client, cluster = self._client, self.cluster
         session = client.session(partition)
         sequence = client.sequences[partition] + 1
         for attempt in range(100):
-            run = run_of(AppendRequest(sequence, attempt > 0, [part]))
+            run = run_of(AppendRequest(sequence, attempt > 0, parts))
             run.deletion = deletion
             leader = cluster.await_leader(partition)
             if client.route(leader) not in leader.core.client_protocol._clients:

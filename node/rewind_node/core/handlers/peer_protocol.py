@@ -81,6 +81,7 @@ from rewind_node.partition.repair import FETCH_ENTRIES, stored_entries
 from rewind_node.partition.replica import REPAIR_BYTES_MAX
 from rewind_node.placement.replica_lifecycle import ReplicaCreation, ReplicaDeletion
 from rewind_node.state import State
+from rewind_node.storage.log.log_pieces import PIECE_BYTES
 
 HEADER_BYTES_MAX = 2 * 1024 * 1024  # the largest header has a bootstrap record of 1,000 nodes, 2 KB each
 # Up to this many bytes of entries travel inside the header. Copying more would cost more than their own frames do.
@@ -522,9 +523,10 @@ class PeerProtocol:
         store, message = self._state.store, envelope.message
         if type(message) is not Append or self._state.storage_exhausted:  # Raft itself refuses the entries then.
             return True
-        size = sum([len(entry.data) for entry in message.entries])
-        if has_room := 2 * size <= store.space.free_bytes:  # Pages can be half empty.
-            store.space = store.space.without(2 * size)
+        # An entry's last page can be half empty, or even more.
+        size = sum([len(entry.data) + min(len(entry.data), PIECE_BYTES) for entry in message.entries])
+        if has_room := size <= store.space.free_bytes:
+            store.space = store.space.without(size)
         return has_room
 
     def release_batches(self) -> None:

@@ -144,7 +144,8 @@ class Appender:
 
     def open_session(self, client: Client, request: int) -> None:
         """Log a new session, and answer the client once it is committed."""
-        blocker = self.blocker(may_use_reserve=True)  # A client needs a session in order to delete.
+        # A client needs a session in order to delete.
+        blocker = self.blocker(may_use_reserve=self._store.space.allows_tombstones)
         if len(self._sessions_to_open) >= OPENING_MAX:
             blocker = (Code.OVERLOADED, f"partition {self._partition} opens {OPENING_MAX} sessions; retry later")
         if blocker is not None:
@@ -161,11 +162,13 @@ class Appender:
         Returns the appends that wait for the disk. The caller must pass them again before any later ones of the client.
         """
         send_epoch = client.send_epoch(self._partition, batch.session, batch.epoch)
-        blocker = self.blocker()
+        blocker = self.blocker(size=sum([len(run.events) for run in runs]))
         context = self._map.contexts.get(batch.context)
         session = self._uncommitted.session(batch.session)
         # Ask again with the disk reserve allowed if the batch has only deletions, which must work on a full disk.
-        if blocker is not None and (blocker := self.blocker(may_use_reserve=self._may_use_reserve(runs))):
+        if blocker is not None and self._may_use_reserve(runs):
+            blocker = self.blocker(may_use_reserve=True)
+        if blocker is not None:
             self.refuse(send_epoch, runs, *blocker)
         elif (context is None or self._watermarks) and self._is_deleted(batch.context):
             self._outbox.refuse(send_epoch, runs, DELETED, DELETED)
@@ -233,16 +236,21 @@ class Appender:
         return session.owner
 
     # Short form: `SteadyAppender.append_single`.
-    def blocker(self, *, may_use_reserve: bool = False) -> tuple[Code, str] | None:
+    def blocker(self, *, size: int = 0, may_use_reserve: bool = False) -> tuple[Code, str] | None:
         """Return why nothing can be logged now, or None. The text is empty if the client should ask another node.
 
+        `size`: the bytes to be logged. A large batch must not take the room that deletions need.
         `may_use_reserve`: the records serve to free space, so they may use three quarters of the disk reserve.
         """
         if self._raft.transferring:
             return Code.NOT_LEADER, ""
         if self._is_overloaded():
             return Code.OVERLOADED, f"partition {self._partition} has too much to commit; retry later"
-        if (self._raft.storage_full or self._raft.quorum_full()) if may_use_reserve else not self._has_space():
+        if may_use_reserve:
+            lacks_room = self._raft.storage_full or self._raft.quorum_full()
+        else:
+            lacks_room = not self._has_space() or not self._store.space.allows_growth(size)
+        if lacks_room:
             return Code.STORAGE_FULL, f"too little disk space for partition {self._partition}; free some and retry"
         return None
 

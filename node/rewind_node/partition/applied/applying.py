@@ -57,7 +57,6 @@ from rewind_node.partition.indexes.stream_cache import StreamCache
 from rewind_node.partition.indexes.stream_index import StreamIndex
 from rewind_node.partition.indexes.tag_index import TagIndex
 from rewind_node.storage.base.layout import SnapshotRow
-from rewind_node.storage.index.segment_tree import STORED_ROW_BYTES
 from rewind_node.storage.index.stream_blocks import ROW
 from rewind_node.storage.log.store import GroupRow, MarkRow, PositionRow, SessionRun, Store
 
@@ -445,15 +444,16 @@ class EventIndex:
         added, streams.added = streams.added, 0
         if self._checkpoint is not None:
             # Writing twice as many rows as were added finishes this checkpoint before the next one is due.
-            if self.has_room_for(rows := max(SLICE_ROWS, 2 * added)):
+            rows = max(SLICE_ROWS, 2 * added)
+            if self.has_room_for(rows * streams.segments.row_bytes):
                 self.write_checkpoint(rows)
             streams.segments.merge(MERGE_PACE * added)
         elif streams.segments.needs_merge:
             streams.segments.merge(max(SLICE_ROWS // 2, MERGE_PACE * added))
 
-    def has_room_for(self, rows: int) -> bool:
-        """Return whether the disk can take so many rows of a checkpoint, which otherwise waits."""
-        self.lacks_room = not self.engine.has_room(rows * STORED_ROW_BYTES)
+    def has_room_for(self, size: int) -> bool:
+        """Return whether the disk can take so many bytes of a checkpoint, which otherwise waits."""
+        self.lacks_room = not self.engine.has_room(size)
         self.streams.has_waited |= self.lacks_room
         return not self.lacks_room
 

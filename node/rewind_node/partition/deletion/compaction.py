@@ -383,7 +383,7 @@ class Compaction:
             while True:
                 yield from self._when_room(2 * SLICE_BYTES)
                 rows, is_last = yield from self._when_cached(self._stored_rows, table, start, stop)
-                last_page = self._store.engine.repack(table, rows) if rows else stop
+                last_page = self._store.engine.repack(table, rows) if len(rows) > 1 else stop
                 yield SLICE_BYTES
                 if is_last:
                     return

@@ -29,7 +29,7 @@ from rewind_cluster.names import STREAM_BYTES_MAX
 from rewind_cluster.records import RecordBatch
 from rewind_node.partition.indexes.deletion_table import DeletionTable
 from rewind_node.storage.base.page_cache import WAITING, Lookup
-from rewind_node.storage.index.segment_tree import STORED_ROW_BYTES, StreamSegments
+from rewind_node.storage.index.segment_tree import StreamSegments, stored_bytes
 from rewind_node.storage.index.segments import Prune, SegmentWriter
 from rewind_node.storage.index.stream_blocks import LOWEST_STREAM, ROW, Item, new_row, split_items
 from rewind_node.storage.log.store import Store, StreamRow
@@ -186,13 +186,24 @@ class StreamIndex:
         self._unwritten: deque[tuple[int, int]] = deque()  # The checkpoint's contexts, each with its number of rows.
         self._writing: _Writing | None = None  # the first of those, once it is begun
         self._written: list[tuple[int, SegmentWriter]] = []
+        self._rows_left = 0  # of the checkpoint in progress
+        self._name_bytes = 0  # of the names in `_fresh` that are counted
+        self._counted_names: dict[int, int] = {}  # their number by context
         self._names: dict[tuple[int, int], list[str]] = {}  # sorted stream names for listings, by context and table
         self._recent: dict[tuple[int, str], bytes] = {}  # see `keep_stored_rows`
 
     @property
     def unwritten_bytes(self) -> int:
         """About how much disk space the rows in memory will take."""
-        return STORED_ROW_BYTES * (self.row_count + sum(count for _, count in self._unwritten))
+        return self._fresh_bytes() + self.segments.row_bytes * self._rows_left
+
+    def _fresh_bytes(self) -> int:
+        # A table only gains names, and keeps their order. Counting them here keeps that work out of each append.
+        for context, table in self._fresh.items():
+            if count := len(table) - self._counted_names.get(context, 0):
+                self._name_bytes += len("".join(islice(reversed(table), count)).encode())
+                self._counted_names[context] = len(table)
+        return stored_bytes(self.row_count, self._name_bytes)
 
     def close(self) -> None:
         """Abandon a checkpoint and a merge. Their reference cycles would keep the filters in memory for very long."""
@@ -438,6 +449,8 @@ class StreamIndex:
     def freeze(self) -> list[LowWatermark]:
         """Begin a checkpoint of all rows in memory, and return the watermarks that have changed since the last."""
         assert not self._frozen
+        self.segments.row_bytes = max(self.segments.row_bytes, self._fresh_bytes() // max(1, self.row_count))
+        self._rows_left, self._name_bytes, self._counted_names = self.row_count, 0, {}
         self._unwritten = deque(sorted(self._row_counts.items()))
         self._frozen, self._fresh, self._row_counts, self.row_count = self._fresh, {}, {}, 0
         return self.deletions.freeze()
@@ -480,6 +493,7 @@ class StreamIndex:
             names, rows = each
             writing.writer.add(names, rows)
             count_max -= len(rows)
+            self._rows_left -= len(rows)
             if count_max <= 0:
                 return 0
         return count_max if writing.writer.finish() else 0

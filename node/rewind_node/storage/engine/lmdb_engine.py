@@ -24,6 +24,7 @@ Everything happens on one thread. There are no long read transactions, because o
 import contextlib
 import mmap
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -221,6 +222,8 @@ class LmdbEngine(LmdbWriter):
 
     def repack(self, table: str, rows: Sequence[Pair]) -> bytes:
         """Move consecutive stored rows into full pages, and return the first key of the last; see `leaf_packing`."""
+        if any(len(key) != len(before) or key <= before for (before, _), (key, _) in pairwise(rows)):
+            raise DamagedError(f"a key after {rows[0][0][:16].hex()} in table {table} is corrupt")
         pages = list(full_pages(rows, self.page_value_bytes))
         first, *others = placeholders(pages, self.page_value_bytes)
         start, stop, count = rows[0][0], rows[-1][0] + b"\0", self.count(table)

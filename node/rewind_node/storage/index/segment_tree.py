@@ -39,8 +39,12 @@ MERGED_AT_ONCE = 8
 STEP_COST = 8  # A compaction step costs at least as much as this many rows, because it writes a page or two.
 DELETED_AT_ONCE = 64  # Blocks or filter pieces per deletion slice.
 OWED_ROWS_MAX = 4096  # After a wait for the disk, a merge makes up for so many rows, which takes a few milliseconds.
-STORED_ROW_BYTES = 64  # A row with a name of 32 bytes takes about this much in its block and in the filter.
 _FILTER = attrgetter("filter")
+
+
+def stored_bytes(row_count: int, name_bytes: int) -> int:
+    """Return about how much disk space rows take with their filter, their names, and the names in the blocks' keys."""
+    return 32 * row_count + name_bytes * 5 // 4
 
 
 class StreamSegments:
@@ -67,6 +71,7 @@ class StreamSegments:
         # The keys of segments to be deleted, as an ordered set.
         self._garbage = dict.fromkeys(self._catalogue.orphans())
         self._unchecked = set(self._catalogue.segments)  # The contexts that may have segments to merge.
+        self.row_bytes = stored_bytes(1, 24)  # For estimates. A checkpoint whose rows take more raises it.
         self.postponed: dict[int, int] = {}  # By context, the bytes that a merge needs and the disk has not had.
 
     @property
@@ -271,16 +276,19 @@ class StreamSegments:
         self.postponed.pop(context, None)
         if first is None:
             return
-        if (size := _stored_bytes(segments[first:])) > self._store.space.usable_bytes:
+        if (size := self._bytes_of(segments[first:])) > self._store.space.usable_bytes:
             self.postponed[context] = size
             return
         key = self._catalogue.new_key(context, self._garbage)
         self._merging = context, Merge(self._store, segments[first:], key, self._pruning(context))
 
+    def _bytes_of(self, segments: Sequence[Segment]) -> int:
+        return self.row_bytes * sum(segment.row_count for segment in segments)
+
     def _abandon_merge(self, context: int, merge: Merge) -> None:
         """Give back the space of a merge. Its estimate may be too low, so the next try waits for twice as much."""
         self._garbage[merge.key] = None
-        self.postponed[context] = 2 * _stored_bytes(merge.inputs)
+        self.postponed[context] = 2 * self._bytes_of(merge.inputs)
         self._merging = None
 
     def _finish_merge(self, context: int, merge: Merge) -> None:
@@ -316,10 +324,6 @@ class StreamSegments:
 def _row_in(engine: Tables, segment: bytes, name: bytes, version: int) -> StreamRow | None:
     _, block = Blocks(engine, segment).holding(row_key(name, version))
     return next(block.rows_back_from(name, version), None)
-
-
-def _stored_bytes(segments: Sequence[Segment]) -> int:
-    return STORED_ROW_BYTES * sum(segment.row_count for segment in segments)
 
 
 def _first_to_merge(segments: Sequence[Segment]) -> int | None:

@@ -3,8 +3,8 @@
 A cut text is a piece that ends with its first part, and the entry's next piece, which begins with the rest. The two can
 lie anywhere in the files. So each such end and beginning is noted as a `_Cut`, and a cut that has both is a match.
 
-A first piece does not name its partition, so partitions are ignored. That can only add a match, and only if entries of
-two partitions have the same index and fitting parts.
+A first piece does not name its partition, so the partition is ignored at its end. That can only add a match, and only
+if entries of two partitions have the same index and fitting parts.
 """
 
 import re
@@ -43,6 +43,7 @@ class Place(NamedTuple):
 class _Cut(NamedTuple):
     """A part of the text at the boundary before a further piece. `length` bytes of the text precede that boundary."""
 
+    partition: int  # 0 after a first piece
     entry_index: int
     piece_number: int
     length: int
@@ -94,17 +95,18 @@ class CutTexts:
     def _at_end(self, value: bytes) -> Iterator[tuple[_Cut, int, bool]]:
         if len(value) < PIECE_BYTES:  # It is a whole entry, or the last piece.
             return
-        ends = [(len(value) - KEY.size, *KEY.unpack(value[-KEY.size :])[1:])]  # each with its entry and piece
+        ends = [(len(value) - KEY.size, *KEY.unpack(value[-KEY.size :]))]  # each with its piece's key
         if size_of(value[:PIECE_BYTES]) > PIECE_BYTES:
-            ends.append((PIECE_BYTES, index_of(value), -1))
-        for end, index, number in ends:
+            ends.append((PIECE_BYTES, 0, index_of(value), -1))
+        for end, partition, index, number in ends:
             for part in self._beginnings if value.endswith(self._beginnings, 0, end) else ():
                 if value.endswith(part, 0, end):
-                    yield _Cut(index, number + 1, len(part)), end - len(part), 2 * len(part) >= self._length
+                    yield _Cut(partition, index, number + 1, len(part)), end - len(part), 2 * len(part) >= self._length
 
     def _at_start(self, value: bytes) -> Iterator[tuple[_Cut, int, bool]]:
         for part in self._rests if value.startswith(self._rests) else ():
             if value.startswith(part):
                 keys = _KEYS.findall(value) if len(value) >= PIECE_BYTES else [value[-KEY.size :].rjust(KEY.size)]
-                for _, index, number in map(KEY.unpack, keys):
-                    yield _Cut(index, number, self._length - len(part)), 0, 2 * len(part) > self._length
+                for partition, index, number in map(KEY.unpack, keys):
+                    cut = _Cut(partition if number else 0, index, number, self._length - len(part))
+                    yield cut, 0, 2 * len(part) > self._length

@@ -60,3 +60,16 @@ def test_repacking_beside_a_corrupt_key_fails_or_changes_no_row(tmp_path):
         assert engine.run("t", b"", 999) == before
         engine.close()
     assert failures
+
+
+@pytest.mark.parametrize("length", [0, 9, 520, 2056])
+def test_rows_among_which_a_key_has_a_corrupt_length_are_not_repacked(tmp_path, length):
+    machine, rows = LmdbMachine(tmp_path, SMALL_MAP_BYTES), [(number.to_bytes(8), b"value") for number in range(1, 5)]
+    machine.engine.create_table("t")
+    machine.engine.append("t", rows)
+
+    with pytest.raises(DamagedError, match="is corrupt"):
+        machine.engine.repack("t", [*rows[:2], (rows[2][0].ljust(length)[:length], b"value"), rows[3]])
+
+    assert stored(machine.engine) == rows
+    machine.stop()

@@ -119,3 +119,14 @@ def test_parts_of_a_text_in_pieces_that_do_not_follow_each_other_are_no_match(di
     store.engine.commit_without_journal()
 
     assert (count_matches(directory.path), count_matches(directory.path, ADDRESS[:12] + b"@example.org")) == (0, 1)
+
+
+def test_parts_of_a_text_in_further_pieces_of_two_partitions_are_no_match(directory, log):
+    store, filler = directory.store, b"-" * (PIECE_BYTES + REST_BYTES - HEADER_BYTES - 12)
+    store.set_compression(is_on=False)
+    store.create_partition(2)
+    store.append_entries(1, [log.entry(filler + ADDRESS[:12] + b"@example.org")])
+    store.append_entries(2, [type(log)().entry(filler + b"somebodyelse" + ADDRESS[12:])])
+    store.engine.commit_without_journal()
+
+    assert (count_matches(directory.path), count_matches(directory.path, ADDRESS[:12] + b"@example.org")) == (0, 1)

@@ -6,7 +6,7 @@ An *older client* predates deletions, so it gets an error where a read would ski
 from functools import partial
 
 from rewind_cluster.cluster_map import ClusterMap
-from rewind_cluster.names import MESSAGE_BYTES_MAX
+from rewind_cluster.names import MESSAGE_BYTES_MAX, slot
 from rewind_cluster.protocol.client_messages import (
     Code,
     GetVersion,
@@ -74,9 +74,7 @@ class ReadReplies:
             self._serve_stream(client, message)
             self._outbox.timings.append(timing)
         elif isinstance(message, GetVersion):
-            version = self.index.head(message.context, message.stream)
-            position = self.index.position(message.context)
-            self._outbox.send(client, VersionIs(message.request, version, position, self._clock.latest))
+            self._serve_version(client, message)
         elif isinstance(message, ReadAll):
             self._serve_all(client, message)
             self._outbox.timings.append(timing)
@@ -92,6 +90,26 @@ class ReadReplies:
             self._serve_marks(client, message)
         else:
             self._serve_names(client, message)
+
+    def _serve_version(self, client: Client, message: GetVersion) -> None:
+        version = self.index.head(message.context, message.stream)
+        if version or not self._refuse_foreign_stream(client, message):
+            position = self.index.position(message.context)
+            self._outbox.send(client, VersionIs(message.request, version, position, self._clock.latest))
+
+    def _refuse_foreign_stream(self, client: Client, message: ReadStream | GetVersion) -> bool:
+        """Refuse a read if its stream belongs to another partition, and return whether it does.
+
+        Such a stream seems empty here, so only the reads of empty streams pay for this check.
+        """
+        context = self._map.contexts.get(message.context)  # It may have been deleted while the read has waited.
+        if context is None:
+            return False
+        owner = context.partition or self._map.partition_of_slot(slot(message.stream))
+        if is_foreign := owner != self.index.partition:
+            text = f"stream {message.stream!r} belongs to partition {owner}, not {self.index.partition}"
+            self._outbox.fail(client, message.request, Code.WRONG_PARTITION, text)
+        return is_foreign
 
     def _find_time(self, message: FindTime) -> int:
         """Return the position at the requested timestamp, or at the checkpoint limit of the named ancestor.
@@ -142,6 +160,8 @@ class ReadReplies:
         limits = max(1, min(message.count_max, CHUNK_EVENTS_MAX)), max(1, min(message.bytes_max, CHUNK_BYTES_MAX))
         place = message.context, message.stream, message.after
         chunk, frame = packed_chunk(self._store, self.index, *place, *limits, message.reverse)
+        if not chunk.version and self._refuse_foreign_stream(client, message):
+            return
         position = self.index.position(message.context)
         expired, truncated = 0, chunk.truncated
         if message.context in self.index.deletions.contexts:

@@ -148,6 +148,18 @@ def redundancy_notes(nodes: Sequence[NodeStatus], replicas: int) -> list[str]:
     return []
 
 
+def partition_notes(nodes: Sequence[NodeStatus], partition_count: int, replicas: int) -> list[str]:
+    """Return a note if some nodes can lead no data partition, unless they are needed for the replicas."""
+    count = sum(row["duty"] != NodeState.LEAVING and not row["former"] for row in nodes)
+    if count <= max(partition_count, replicas):
+        return []
+    line = (
+        f"only {partition_count} of the {count} nodes can lead a partition, so the others add less throughput: "
+        "for more partitions, restore a backup with `rewind-node restore --split`"
+    )
+    return [line]
+
+
 def _is_healthy(row: PartitionStatus, nodes: Nodes) -> bool:
     """Return whether all voters of a partition are confirmed as in sync, and none has failed since."""
     return row["in_sync"] and all(

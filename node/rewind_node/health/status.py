@@ -25,6 +25,7 @@ from rewind_node.health.attention import (
     link_notes,
     lost_majority,
     native_notes,
+    partition_notes,
     redundancy_notes,
 )
 from rewind_node.health.backup_age import backup_attention, backup_notes, backup_status
@@ -103,6 +104,7 @@ def status(state: State, user: User | None = None) -> Status:
         "attention": problems,
         "notes": [
             *redundancy_notes(nodes, replicas),
+            *(partition_notes(nodes, len(cluster_map.partitions), replicas) if cluster_map else ()),
             *risks.notes,
             *disk_notes(nodes, [node for node, each in reports.items() if each.status.disk_is_slow]),
             *link_notes(nodes, [node for node, each in reports.items() if each.status.link_is_slow]),

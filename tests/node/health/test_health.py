@@ -341,5 +341,13 @@ def test_several_nodes_with_one_replica_are_well_with_a_note_that_none_can_be_sp
 
     cluster.until(lambda: all(map(is_well, cluster.hosts)))
 
-    (note,) = status(cluster.hosts[0].state)["notes"]
-    assert note.startswith("`replicas` is 1")
+    assert status(cluster.hosts[0].state)["notes"][0].startswith("`replicas` is 1")
+
+
+@pytest.mark.parametrize(("hosts", "partitions", "is_noted"), [(4, 3, True), (4, 4, False), (3, 1, False)])
+def test_nodes_that_outnumber_both_partitions_and_replicas_get_a_note(make_cluster, hosts, partitions, is_noted):
+    cluster = start(make_cluster, hosts, partitions)
+
+    notes = status(cluster.hosts[0].state)["notes"]
+
+    assert any(f"only {partitions} of the {hosts} nodes can lead" in note for note in notes) == is_noted

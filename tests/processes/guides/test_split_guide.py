@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -11,15 +12,20 @@ import pytest
 from real_nodes.cluster import WAIT_MAX_S
 from real_nodes.keyed_cluster import KeyedCluster, command, key_command
 
+import rewind
+
 pytestmark = pytest.mark.processes
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
-PAGES = "".join((DEPLOY.parent / "docs/operate" / page).read_text("utf-8") for page in ("standby.md", "restore.md"))
+PAGES = "".join(
+    (DEPLOY.parent / "docs/operate" / page).read_text("utf-8")
+    for page in ("standby.md", "restore.md", "more-partitions.md")
+)
 
 
-def run(cluster, *names, **variables):
-    """Run blocks in one shell, as this user and with the cluster's directory for all paths, and return their output."""
-    home, (node,) = cluster.directory, cluster.nodes
+def shell(cluster, node, names, variables):
+    """Return the arguments of a process that runs blocks as this user, with the cluster's directory for all paths."""
+    home = cluster.directory
     (home / "node.toml").write_text(f'data-dir = "{node.directory}"', encoding="utf-8")
     text = "".join(re.search(rf'```bash title="{name}"\n(.*?)```', PAGES, re.DOTALL)[1] for name in names)
     for written, local in {
@@ -35,7 +41,11 @@ def run(cluster, *names, **variables):
     }.items():
         text = text.replace(written, str(local))
     environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", **variables}
-    return subprocess.check_output(["/bin/bash", "-e", "-c", text], env=environment, text=True, timeout=WAIT_MAX_S)
+    return {"args": ["/bin/bash", "-e", "-c", text], "env": environment, "text": True}
+
+
+def run(cluster, *names, node=0, **variables):
+    return subprocess.check_output(**shell(cluster, cluster.nodes[node], names, variables), timeout=WAIT_MAX_S)
 
 
 def test_an_encrypted_backup_is_split_into_a_cluster_with_another_key(tmp_path):
@@ -65,3 +75,33 @@ def test_an_encrypted_backup_is_split_into_a_cluster_with_another_key(tmp_path):
         assert back_up(home / "new-backup.rewind")["cluster_id"] != point["cluster_id"]
         assert "Placed" in new.admin("read", "order")
         assert "all is well" in run(new, "wait")
+
+
+def test_a_cluster_is_split_on_its_own_machines_and_a_separated_append_is_named(tmp_path):
+    (repository := tmp_path / "repository").mkdir()
+    backup = ("--json", "backup", "run", repository, "--backup-key", key_command(tmp_path / "backup.key"))
+    event = rewind.NewEvent("Placed", b"{}")
+
+    with KeyedCluster(tmp_path) as cluster:
+        user = cluster.serve().user("shop", "--read", "default", "--append", "default")
+        with rewind.connect(credentials=user, timeout=WAIT_MAX_S) as store:
+            together = [name for name in "abcdefghijkl" if store.partition_of(name) == 1]
+            store.append_many([(name, event, 0) for name in together])
+            list(reader := store.read_all())
+            variables = {"K": "2", "URL": str(repository), "ID": json.loads(cluster.admin(*backup))["cluster_id"]}
+            following = shell(cluster, cluster.nodes[0], ("prepare", "follow beside"), variables)
+            with subprocess.Popen(**following, stdout=subprocess.PIPE, process_group=0) as standby:
+                warning = next(line for line in standby.stdout if "separates" in line)
+                os.killpg(standby.pid, signal.SIGTERM)
+                standby.stdout.read()
+            store.append("later", event)
+        variables["TIME"] = json.loads(cluster.admin(*backup))["until"]
+        cluster.stop()
+        outputs = [run(cluster, "prepare", "switch beside", node=number, **variables) for number in range(3)]
+
+        assert len(cluster.serve().leaders()) == 4
+        assert all("Restored" in each and warning in each for each in outputs)
+        with rewind.connect(credentials=user, timeout=WAIT_MAX_S) as store:
+            assert [each.stream for each in store.read_all(after=reader.checkpoint)] == ["later"]
+            with pytest.raises(rewind.CrossPartition):
+                store.append_many([(name, event, 1) for name in re.findall(r"'(\w)'", warning)])

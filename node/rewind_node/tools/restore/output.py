@@ -8,8 +8,10 @@ import click
 import msgspec
 import structlog
 
+from rewind_cluster.clock import microseconds
 from rewind_cluster.util.formatting import format_age, format_bytes, listed, partition_list, ranges, shown_time
 from rewind_cluster.util.terminal import escape_lines
+from rewind_node.tools.restore.separated import Separated
 from rewind_node.tools.restore.state import Restored, UndoneDeletion
 
 PROGRESS_INTERVAL_S = 5.0
@@ -25,6 +27,7 @@ class Output:
         self._began_s = self._copy_began_s = self._logged_s = time.monotonic()
         self._done_bytes = self._total_bytes = 0
         self._has_result = False
+        self._separated_count = 0
 
     def started(self, cluster_id: str, until_us: int, partitions: Sequence[int], entry_bytes: int) -> None:
         """Log the time and size of the restore; a standby (`--follow`) logs only those of its first restore."""
@@ -80,6 +83,13 @@ class Output:
         )
         lines = [f"Restored {what}: {contents} in {partition_list(list(restored.restored))}, in {seconds:.1f} s."]
         lines += _undone_lines(restored)
+        if (separated := restored.separated).count > self._separated_count:  # A standby prints a result every second.
+            self._separated_count, (first, second) = separated.count, separated.names
+            lines.append(
+                f"Appends whose streams or marks the split separates: {separated.count:,}. The newest, of "
+                f"{_time_of(separated)}, has {first!r} and {second!r}. They are restored, but further such appends "
+                "will fail with CrossPartition. If applications still make them, do not switch to this restore."
+            )
         if expiring:
             lines.append(
                 f"These contexts have retention: {listed(list(expiring))}. Their events that are due expire as soon as "
@@ -106,6 +116,10 @@ def _undone_lines(restored: Restored) -> Iterator[str]:
             yield f"  {unlisted:,} of them are not listed. A restore to the newest time has their tombstones."
 
 
+def _time_of(separated: Separated) -> str:
+    return shown_time(microseconds(separated.timestamp))
+
+
 def _described(deletion: UndoneDeletion) -> str:
     if not deletion.stream:
         return f"delete context {deletion.context}"
@@ -116,6 +130,8 @@ def _described(deletion: UndoneDeletion) -> str:
 
 def _as_json(restored: Restored, seconds: float, expiring: Sequence[str]) -> str:
     notes = {"undone_deletions": msgspec.to_builtins(restored.deletions), "contexts_with_retention": expiring}
+    if (separated := restored.separated).count:
+        notes["separated_appends"] = {"count": separated.count, "time": _time_of(separated), "names": separated.names}
     return json.dumps(
         {
             "source_cluster": restored.source_cluster,

@@ -149,14 +149,14 @@ class Splitter:
         # The rows, one per entry, are transposed into one list of entries per child.
         return dict(zip(children(parent, self._split), map(list, zip(*rows, strict=True)), strict=True))
 
-    def _owner(self, context: int, name: str) -> int:
+    def owner(self, context: int, name: str) -> int:
         """Return which of a parent's children, counted from 0, gets a stream or a mark."""
         if context in self._ordered:
             return context % self._split
         return slot(name) * self._partitions // SLOTS % self._split
 
     def _group_owners(self, context: int) -> Sequence[int]:
-        return [self._owner(context, "")] if context in self._ordered else range(self._split)
+        return [self.owner(context, "")] if context in self._ordered else range(self._split)
 
     def _move_ordered_contexts(self, entry: Entry) -> Entry:
         """Return an entry of partition 0 in which each new ordered context is in a child of its partition."""
@@ -165,7 +165,7 @@ class Splitter:
             if record.kind == RecordKind.CONTEXT and record.payload[2]:
                 number, name, parent, *later = record.payload
                 self._ordered.add(number)
-                child = children(parent, self._split)[self._owner(number, "")]
+                child = children(parent, self._split)[self.owner(number, "")]
                 records.append(pack_record(record.kind, (number, name, child, *later)))
                 is_changed = True
             else:
@@ -203,7 +203,7 @@ class Splitter:
             raise DamagedError(f"entry {entry.index} has a run that does not fit its events")
         parts_by_child: dict[int, list[int]] = {}
         for part, stream in enumerate(run.streams):
-            parts_by_child.setdefault(self._owner(entry.context, stream), []).append(part)
+            parts_by_child.setdefault(self.owner(entry.context, stream), []).append(part)
         bounds = None if run.counts is None else list(starts(run.counts, len(run.streams)))
         for child, parts in parts_by_child.items():
             body = bodies[child]
@@ -219,12 +219,12 @@ class Splitter:
         """Yield the children that get something of a record without events, each with its record."""
         packed, everyone = _bytes_of(entry, record), range(self._split)
         if record.kind == RecordKind.DELETION:
-            owner = self._owner(entry.context, unpack_deletion(record.payload).stream)
+            owner = self.owner(entry.context, unpack_deletion(record.payload).stream)
             yield from ((child, packed if child == owner else _SIBLING_DELETION) for child in everyone)
         elif record.kind == RecordKind.MARK:
             by_child: dict[int, dict[str, int]] = {}
             for name, value in unpack_marking(record.payload).marks.items():
-                by_child.setdefault(self._owner(entry.context, name), {})[name] = value
+                by_child.setdefault(self.owner(entry.context, name), {})[name] = value
             for child, marks in by_child.items():
                 yield child, pack_record(RecordKind.MARK, Marking(NO_SESSION, 0, 0, marks))
         elif record.kind == RecordKind.GROUP:
@@ -256,7 +256,7 @@ class Splitter:
     def _reduce(self, snapshot: Snapshot, child: int, reasons: _Reasons) -> Snapshot:
         """Return a child's share of a snapshot: its groups and marks, and no sessions."""
         groups = [_unpruned(row, child, reasons) for row in snapshot.groups if child in self._group_owners(row.context)]
-        marks = [row for row in snapshot.marks if self._owner(row.context, row.name) == child]
+        marks = [row for row in snapshot.marks if self.owner(row.context, row.name) == child]
         return replace(snapshot, sessions=[], owners={}, groups=groups, marks=marks)
 
     def _abandon(self, parts: Sequence[tuple[Entry, Record]]) -> list[Sequence[Entry]]:

@@ -25,6 +25,7 @@ from rewind_node.storage.log.prepared import (
     stored_bootstrap_record,
 )
 from rewind_node.storage.log.store import Store
+from rewind_node.tools.restore.separated import Separated
 
 
 class Undone(msgspec.Struct, frozen=True):
@@ -64,6 +65,7 @@ class Progress(msgspec.Struct, array_like=True):
     - `undone`: the later changes that the last finished run has undone.
     - `since_us`: the earliest time to which these logs can be restored, because they hold compacted entries.
     - `is_standby`: the last finished run had `--follow`, so nobody has chosen the time at which it stopped.
+    - `separated`: the appends that a split separates, in each of the backup's partitions up to `counted_indexes`.
     """
 
     events: int = 0
@@ -74,6 +76,8 @@ class Progress(msgspec.Struct, array_like=True):
     waiting: dict[int, list[bytes]] = {}
     since_us: int = 0
     is_standby: bool = False
+    separated: Separated = Separated()
+    counted_indexes: dict[int, int] = {}
 
 
 class Restored(msgspec.Struct, frozen=True):
@@ -89,6 +93,7 @@ class Restored(msgspec.Struct, frozen=True):
     events: int
     entry_bytes: int
     undone: Undone
+    separated: Separated = Separated()
     deletions: tuple[UndoneDeletion, ...] = ()
 
 
@@ -125,6 +130,7 @@ def finished_restore(store: Store) -> Restored | None:
         events=progress.events,
         entry_bytes=progress.entry_bytes,
         undone=progress.undone,
+        separated=progress.separated,
     )
 
 

@@ -118,8 +118,6 @@ spec:
             - {name: REWIND_HTTP_ADVERTISE, value: "$(REWIND_NAME).$(DOMAIN):7072"}
             # These bootstrap the cluster. Further pods join through them.
             - {name: REWIND_SEEDS, value: "rewind-0.$(DOMAIN):7071,rewind-1.$(DOMAIN):7071,rewind-2.$(DOMAIN):7071"}
-            # Fixed when the cluster is created.
-            - {name: REWIND_PARTITIONS, value: "16"}
             # `never` once the cluster exists, so that pods that have lost all volumes wait for a restore.
             - name: REWIND_BOOTSTRAP
               valueFrom: {configMapKeyRef: {name: rewind-state, key: bootstrap, optional: true}}

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from enum import Enum, auto
-from typing import Any, Self, cast
+from typing import Any, Self
 from uuid import uuid4
 
 import structlog
@@ -28,7 +28,7 @@ from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.raft.options import RaftOptions
 from rewind_node.base.version import VERSION
 from rewind_node.config.addresses import PORT_MAX
-from rewind_node.config.options import DEFAULTS, Plan
+from rewind_node.config.options import Plan
 from rewind_node.core.node import MAINTENANCE_INTERVAL_US, Node
 from rewind_node.loop import monotonic_us, turn, wall_us
 from rewind_node.network.frames import ANONYMOUS, Caller, Frames, OnClientMessage, OnMessage
@@ -39,7 +39,7 @@ from rewind_node.storage.log.store import Store
 
 __all__ = ["MemoryCluster"]
 
-PARTITIONS = cast("int", DEFAULTS["partitions"])
+PARTITIONS = 16  # With so many, two streams of a test rarely share a partition by chance.
 ANY_PORT = "127.0.0.1:0"
 POLL_US = 10_000  # the longest delay in noticing that the cluster is closed, or a failure is over
 # Time for the elections, and for the new leaders' wait before they serve consumer groups.

@@ -31,6 +31,7 @@ import click
 import psutil
 from own_cluster import MEGABYTE, NODES, check_disk_space, running
 from programs import exit_on_error, say
+from stores.rewind_servers import PARTITIONS
 from tables import conditions
 
 import rewind
@@ -44,7 +45,6 @@ from rewind_node.tools.local.local_cluster import LocalCluster
 from rewind_node.tools.local.parent_death import dying_with_this_process
 
 CLIENT = (sys.executable, "-P", "-m", "rewind")
-PARTITIONS = 16
 SWITCH_PARTITIONS = 4
 EVENT_BYTES = 256
 BATCH = 100

@@ -33,7 +33,7 @@ from rewind_cluster import feature_levels
 from rewind_cluster.names import DEFAULT_CONTEXT
 from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.config.options import Plan
+from rewind_node.config.options import Plan, default_partitions
 from rewind_node.core.node import Node
 from rewind_node.loop import turn
 from rewind_node.network.frames import Frames
@@ -41,6 +41,7 @@ from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.log.store import Store
 
 NAMES = ("n1", "n2", "n3")
+PARTITIONS = default_partitions(len(NAMES))
 CLIENT_ROUTE = b"\0client"
 STEP_US = 400  # The time between turns. A round takes four, so 8 appends a round are 5,000 a second.
 WALL_US = 1_800_000_000_000_000
@@ -262,7 +263,7 @@ def steps(cluster: Cluster, one_round: Callable[[], None], rounds_max: int) -> t
 @click.command(help=__doc__.replace("\n\n    ", "\n\n\b\n    ", 1))
 @click.option("--appends", type=click.IntRange(1, 4096), default=8, show_default=True, help="In flight in a round.")
 @click.option("--events", type=click.IntRange(1, 1000), default=1, show_default=True, help="In each append.")
-@click.option("--partitions", type=click.IntRange(1, 64), default=16, show_default=True, help="Of the cluster.")
+@click.option("--partitions", type=click.IntRange(1, 64), default=PARTITIONS, show_default=True, help="Of the cluster.")
 @click.option("--read", is_flag=True, help="Read the stream's version before each append.")
 @click.option("--commands", "streams", type=click.IntRange(min=1), help="Run commands on so many streams.")
 @click.option("--rounds", type=click.IntRange(min=1), default=500, show_default=True, help="To measure the time of.")

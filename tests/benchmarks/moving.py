@@ -21,12 +21,12 @@ import psutil
 from own_cluster import MEGABYTE, running
 from programs import exit_on_error
 from stores.postgresql_servers import PostgresqlServers
+from stores.rewind_servers import PARTITIONS
 from tables import conditions
 
 from rewind.bench.fleet import BenchError
 from rewind_node.tools.local.local_cluster import LocalCluster
 
-PARTITIONS = 16
 TABLE = """
 create schema message_store;
 create table message_store.messages as select n + 1 as global_position, 'account-' || n % {streams} as stream_name,

@@ -210,7 +210,7 @@ def _series(_context: click.Context, _parameter: click.Parameter, value: str) ->
     "--series",
     callback=_series,
     default=",".join(SERIES),
-    help="fixed: 16 partitions and the same load; proportional: partitions and load grow with the nodes.",
+    help=f"fixed: {PARTITIONS} partitions and the same load; proportional: partitions and load grow with the nodes.",
 )
 @click.option("--rounds", type=click.IntRange(1, 100), default=5, help="How often each size.")
 @click.option("--seconds", type=click.FloatRange(0.1, TURN_MAX_S), default=3.0, help="How long each turn is.")

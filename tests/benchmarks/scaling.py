@@ -1,6 +1,6 @@
 """Measures three nodes with more and more partitions, on this machine.
 
-    python tests/benchmarks/scaling.py [--partitions 1,3,16,64] [--under-way 4096] [--output PAGE]
+    python tests/benchmarks/scaling.py [--partitions 1,3,6,16,64] [--under-way 4096] [--output PAGE]
 
 Each number of partitions has a fresh cluster in each round, in another order each time.
 """
@@ -34,7 +34,7 @@ IDLE = "an idle node, % of a core"
 @click.option("--seconds", type=click.FloatRange(0.1, 3600), default=1.0, help="How long each load is.")
 @click.option("--idle-seconds", type=click.FloatRange(0.1, 3600), default=2.0, help="How long idle nodes are watched.")
 @click.option("--rate", type=click.FloatRange(1), default=5000.0, help="Appends a second, for the latency.")
-@click.option("--partitions", callback=partial(numbers, 1, PARTITIONS_MAX), default="1,3,16,64", metavar="N,…")
+@click.option("--partitions", callback=partial(numbers, 1, PARTITIONS_MAX), default="1,3,6,16,64", metavar="N,…")
 @click.option(
     "--under-way",
     callback=partial(numbers, SINGLES.clients, SINGLES.clients * APPENDS_MAX),

@@ -23,7 +23,9 @@ def make_cluster(tmp_path: Path) -> Iterator[Callable[..., RealCluster]]:
     """Return a function that makes a cluster in a directory of its own; its nodes end with the test."""
     with ExitStack() as stack:
 
-        def make(nodes: int = 3, partitions: int = PARTITIONS, name: str = "cluster", **more: Any) -> RealCluster:
+        def make(
+            nodes: int = 3, partitions: int | None = PARTITIONS, name: str = "cluster", **more: Any
+        ) -> RealCluster:
             base = free_port_base(nodes)
             cluster = RealCluster(tmp_path / name, nodes=nodes, partitions=partitions, port_base=base, **more)
             return stack.enter_context(cluster)

@@ -17,8 +17,9 @@ image:
 
 # The number of nodes: 3 or more, or 1 for a trial that survives no failure. 0 stops all nodes and keeps their data.
 replicas: 3
-# Fixed when the cluster is created: see docs/operate/sizing.md.
-partitions: 16
+# Fixed when the cluster is created: see docs/operate/sizing.md. If it is empty, a new cluster has 6, and an existing
+# one keeps its number.
+partitions: ""
 
 # A secret with the entry cluster.key. Without it, the installation makes a key, in a secret with the release's full
 # name. That secret is not part of the release, so it outlives rollbacks and `helm uninstall`.

@@ -6,6 +6,7 @@ a data file is opened. A mistake raises a one-line `UsageError` that names the s
 handles the syntax of files, variables and paths.
 """
 
+import math
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -21,6 +22,9 @@ from rewind_node.config import addresses, config_text
 from rewind_node.exits import UsageError
 
 REPLICATION_FACTOR_MAX = 7  # more replicas slow down every append and are rarely worth it
+DEFAULT_PARTITIONS_MIN = 6  # Three are faster on three nodes, but would limit a group to three working members.
+# Nodes before 0.9.0 have this default, and refuse a new node that announces any other number but the cluster's.
+FORMER_DEFAULT_PARTITIONS = 16
 LABEL_VALUE = re.compile(r"[^\x00-\x1f\x7f-\x9f]{1,255}\Z")
 LABELS_MAX = 32  # all labels are stored in the map, and so in every node's memory
 INSTANCE_MAX = 63  # one for every two cores of a large machine
@@ -56,7 +60,7 @@ class NodeOptions:
     http_advertise: str = ""
     instance: int | None = None  # The node's number on its machine. The other options already reflect it.
     bootstrap: Bootstrap = Bootstrap.AUTO
-    partitions: int = 16
+    partitions: int | None = None
     replication_factor: int = 3
     labels: dict[str, str] = field(default_factory=dict)
     election_timeout_ms: int = 1000
@@ -95,14 +99,24 @@ class Plan:
     """A node's bootstrap settings. All seeds must agree on them, except on `bootstrap` itself."""
 
     seeds: tuple[str, ...]
-    partitions: int
+    partitions: int | None  # None if the option is not given.
     replication_factor: int
     bootstrap: Bootstrap = Bootstrap.IMMEDIATE
+
+    @property
+    def announced_partitions(self) -> int:
+        """The number of partitions that the node tells its peers."""
+        return self.partitions or FORMER_DEFAULT_PARTITIONS
 
     @property
     def first_seed(self) -> str:
         """The seed that bootstraps the cluster."""
         return min(self.seeds)
+
+
+def default_partitions(seed_count: int) -> int:
+    """Return the number of partitions of a cluster whose seeds give none. Each seed leads equally many."""
+    return math.ceil(DEFAULT_PARTITIONS_MIN / seed_count) * seed_count
 
 
 def _text(value: object) -> str:
@@ -254,7 +268,13 @@ OPTIONS = (
         "WHEN",
         "Whether empty seeds create a cluster: auto (if none dials them within 2 s), immediate, or never.",
     ),
-    _option("partitions", _integer(1, PARTITIONS_MAX), "N", "Partitions of a cluster that is bootstrapped now."),
+    _option(
+        "partitions",
+        _integer(1, PARTITIONS_MAX),
+        "N",
+        "Partitions of a cluster that is bootstrapped now. "
+        f"[default: {DEFAULT_PARTITIONS_MIN}, rounded up to a multiple of the number of seeds]",
+    ),
     _option("replication_factor", _replication_factor, "N", "Copies of each partition, as far as there are nodes."),
     _option(
         "label", _labels, "KEY=VALUE", "The node's location, as in zone=west; zone= is none. Repeatable.", "labels"

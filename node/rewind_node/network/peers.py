@@ -369,7 +369,8 @@ class Peers:
 
 def plan_of(message: PeerHello | PeerWelcome) -> Plan:
     """Return the plan that a node sent."""
-    return Plan(tuple(message.seeds), message.partitions, message.replication_factor)
+    partitions = None if message.partitions_unset else message.partitions
+    return Plan(tuple(message.seeds), partitions, message.replication_factor)
 
 
 def report_of(message: PeerStatus, nonce: bytes, now_us: int) -> PeerReport:

@@ -9,14 +9,14 @@ from typing import Any
 
 from rewind.bench.fleet import BenchError
 from rewind.bench.nodes import leaders_of
-from rewind_node.config.options import DEFAULTS
+from rewind_node.config.options import default_partitions
 from rewind_node.tools.local.demo import free_port_base
 from rewind_node.tools.local.local_cluster import LocalCluster
 from stores.server_processes import output_of
 from stores.system import Facts, Servers
 
 NODES = 3
-PARTITIONS = int(str(DEFAULTS["partitions"]))
+PARTITIONS = default_partitions(NODES)
 
 
 class RewindServers(Servers):
@@ -24,7 +24,7 @@ class RewindServers(Servers):
 
     name = client = "rewind"
     fails_over = has_live_readers = has_tags = has_app = True
-    partitions = PARTITIONS
+    partitions: int | None = None  # Each version has its own default.
     facts = Facts(
         title="Rewind",
         settings=f"{NODES} nodes, {PARTITIONS} partitions, default options; asyncio client, `submit`",
@@ -99,7 +99,7 @@ class BaselineServers(RewindServers):
 
     name = "baseline"
     has_tags = has_app = False
-    facts = replace(RewindServers.facts, title="Rewind, baseline")
+    facts = replace(RewindServers.facts, title="Rewind, baseline", settings=f"{NODES} nodes, its default options")
 
     def __init__(self, python: str) -> None:
         super().__init__()

@@ -129,6 +129,7 @@ def test_the_fields_that_kubernetes_cannot_change_are_those_of_0_4_0():
         (f"{BACKUP},{RESTORE},backup.envSecret=,backup.serviceAccountName=s3", "a restore runs in the nodes' pods"),
         ("monitoring.serviceMonitor.enabled=true,networkPolicy.enabled=true", "must list Prometheus"),
         ("partitions=0", "/partitions"),
+        ("partitions=many", "/partitions"),
         ("persistence.size=100GB", "/persistence/size"),
         ("replicas=2", "the loss of either volume loses events"),
         ("extraEnv[0].name=REWIND_DATA_DIR", "would start without their data"),
@@ -260,6 +261,19 @@ def test_the_node_accepts_its_variables_and_an_extra_one_replaces_the_chart_s_ow
     assert len({each["name"] for each in node["env"]}) == len(node["env"])
     assert (variables["REWIND_LABEL"], options.listen, options.metrics_open) == ("rack=a", "[::]:7070", True)
     assert options.advertise == "rewind-0.example:7070"
+
+
+@pytest.mark.parametrize(
+    ("values", "partitions"),
+    [((), None), (("partitions=16",), 16), (("image.tag=0.8.0",), 16), (("image.tag=0.8.0,partitions=3",), 3)],
+)
+def test_nodes_and_jobs_get_a_number_of_partitions_only_if_it_is_set_or_their_code_needs_one(values, partitions):
+    pods = pod_templates(rendered(*values))
+
+    job, node = (pods[name]["spec"]["containers"][0] for name in ("Job/rewind-before", "StatefulSet/rewind"))
+
+    assert json.loads(job["command"][-1])["partitions"] == (partitions or 0)
+    assert container_variables(node, "rewind-0", "shop").get("REWIND_PARTITIONS") == (partitions and str(partitions))
 
 
 def test_the_network_policies_admit_the_chart_s_pods_and_nobody_who_is_not_listed():

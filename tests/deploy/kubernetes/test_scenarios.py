@@ -99,11 +99,12 @@ def test_01_three_commands_install_a_secure_cluster_in_three_zones_with_gateway_
     monitoring = "--set networkPolicy.enabled=true,monitoring.dashboard.enabled=true,http.metricsOpen=true"
     labels = "--set commonLabels.team=shop,persistence.labels.team=shop"
 
-    install(kube, writer, "--wait", "--set partitions=16", GATEWAY, monitoring, labels)
+    install(kube, writer, "--wait", "--set partitions=null", GATEWAY, monitoring, labels)
     kube.run(*manual("keys"))
 
     status = kube.well()
     assert (status["keys"]["secure"], zones(status), bool(status["backup"])) == (True, ZONES, True)
+    assert "was created with 6" in kube.refusal("upgrade --set partitions=16")
     assert {(kube.home / name).stat().st_mode & 0o777 for name in ("cluster.key", "backup.key")} == {0o600}
     check_gateway(kube)
     assert "ok, restorable" in run_job(kube, "rewind-backup-verify")

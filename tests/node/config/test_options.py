@@ -16,7 +16,7 @@ def test_what_is_not_given_has_its_default() -> None:
     assert options.advertise == options.listen == "127.0.0.1:7070"
     assert options.peer_advertise == options.peer_listen == "127.0.0.1:7071"
     assert options.http_advertise == options.http_listen == "127.0.0.1:7072"
-    assert (options.partitions, options.replication_factor, options.labels) == (16, 3, {})
+    assert (options.partitions, options.replication_factor, options.labels) == (None, 3, {})
     assert (options.election_timeout_ms, options.heartbeat_ms) == (1000, 200)
 
 
@@ -34,7 +34,7 @@ def test_a_flag_beats_a_variable_beats_the_file_beats_the_default(tmp_path: Path
 def test_a_variable_set_to_nothing_is_not_set() -> None:
     options = resolve(GIVEN, {"REWIND_PARTITIONS": "", "REWIND_CONFIG": ""})
 
-    assert options.partitions == 16
+    assert options.partitions is None
 
 
 def test_every_option_can_stand_in_the_file_in_toml_s_own_types(tmp_path: Path) -> None:

@@ -1,13 +1,16 @@
 """Bootstrap: never two clusters, never a forgotten vote, whatever starts when."""
 
 import itertools
+import logging
 
 import pytest
+import structlog
 from consensus.membership_steps import learners
+from structlog.testing import capture_logs
 
 from rewind_cluster import feature_levels
 from rewind_cluster.protocol.nodes import NodeInfo
-from rewind_node.config.options import DEFAULTS, Plan
+from rewind_node.config.options import Plan
 from rewind_node.exits import ForeignClusterError, UsageError
 from rewind_node.formation import joining
 from rewind_node.formation.bootstrap import Bootstrapper
@@ -129,6 +132,32 @@ def test_seeds_with_different_plans_do_not_bootstrap(make_cluster):
     assert any("--partitions 7" in line for line in cluster.hosts[0].state.bootstrap_blockers)
 
 
+@pytest.mark.parametrize(
+    ("given", "count"),
+    [([None] * 3, 6), ([None], 6), ([None] * 4, 8), ([None] * 7, 7), ([None, None, 16], 16), ([16, None, None], 16)],
+)
+def test_seeds_that_give_no_number_of_partitions_lead_equally_many_of_at_least_six(make_cluster, given, count):
+    cluster = make_cluster(len(given))
+
+    for host, partitions in zip(cluster.hosts, given, strict=True):
+        host.start(partitions=partitions)
+    cluster.until(lambda: all(host.state.bootstrap_record for host in cluster.hosts))
+
+    assert {host.state.bootstrap_record.partitions for host in cluster.hosts} == {count}
+
+
+def test_a_seed_without_a_number_of_partitions_waits_for_one_with_a_number_and_both_say_so(make_cluster):
+    cluster = make_cluster(2)
+    cluster.hosts[0].start(partitions=None)
+    cluster.hosts[1].start(partitions=6)
+
+    cluster.turns(3000)
+
+    assert cluster_ids(cluster) == {""}
+    assert "with --partitions 6, here none;" in str(cluster.hosts[0].state.bootstrap_blockers)
+    assert "with no --partitions, here 6;" in str(cluster.hosts[1].state.bootstrap_blockers)
+
+
 def test_a_node_of_another_cluster_exits_with_an_error_and_does_no_harm(make_cluster):
     cluster = make_cluster(3).start()
     stranger = make_cluster(1, seed=2).start().hosts[0]
@@ -170,7 +199,7 @@ def test_a_node_that_joins_later_says_that_it_holds_no_events(cluster):
     assert "it waits for the others to give it replicas" in late.state.joining
 
 
-@pytest.mark.parametrize("partitions", [DEFAULTS["partitions"], 2])
+@pytest.mark.parametrize("partitions", [None, 16, 2])
 def test_a_node_joins_if_its_number_of_partitions_matches_or_is_not_given(cluster, partitions):
     late = cluster.add_host("n4")
 
@@ -191,13 +220,17 @@ def test_a_node_that_was_meant_for_another_cluster_exits_and_leaves_no_trace(clu
     assert all(len(host.state.map.nodes) == 3 for host in cluster.hosts[:3])
 
 
-def test_a_member_that_is_started_with_another_number_of_partitions_goes_on(cluster):
+@pytest.mark.parametrize(("partitions", "is_warned"), [(16, True), (4, True), (2, False), (None, False)])
+def test_a_member_that_is_started_with_another_number_of_partitions_goes_on(cluster, partitions, is_warned):
     host = cluster.hosts[1]
     host.crash()
 
-    host.start(partitions=4)
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
+    with capture_logs() as logs:
+        host.start(partitions=partitions)
     cluster.turns(2000)
 
+    assert any("--partitions has no effect" in line["event"] for line in logs) == is_warned
     assert cluster.leader(0).state.peers.is_up(host.node_id)
 
 

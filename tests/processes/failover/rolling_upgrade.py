@@ -209,3 +209,30 @@ def test_a_machine_that_went_back_to_the_last_release_with_its_disk_is_sound_at_
     assert [row["id"] for row in cluster.status()["nodes"]] == ids
     assert not any("gone back in time" in node.log_file.read_text() for node in cluster.nodes)
     assert stored(cluster) == sorted(writers.acknowledged())
+
+
+def test_a_default_cluster_of_the_last_release_keeps_its_partitions_through_an_upgrade_and_new_disks(make_cluster):
+    program = [os.environ["OLD_PYTHON"], "-P", "-m", "rewind_node"]
+    cluster = make_cluster(program=program, partitions=None).serve()
+    partitions = cluster.leaders().keys()
+    with rewind.connect(cluster.servers, timeout=60) as store:
+        store.create_context("seats", ordered=True)
+        for number in range(50):
+            store.append(f"stream-{number}", rewind.NewEvent("Noted", b"%d" % number))
+    events = stored(cluster)
+
+    def restart(node, *, has_new_disk):
+        node.stop()
+        if has_new_disk:
+            shutil.rmtree(node.directory)
+        cluster.start_node(node)
+        cluster.wait_serving()
+        assert command("--servers", cluster.servers, "--timeout", 120, "status", "--wait").code == 0
+
+    program[:] = [sys.executable, "-P", "-m", "rewind_node"]
+    restart(cluster.nodes[0], has_new_disk=True)  # Only old nodes decide whether this one may join.
+    for node in cluster.nodes[1:]:
+        restart(node, has_new_disk=False)
+    restart(cluster.nodes[1], has_new_disk=True)
+
+    assert (cluster.leaders().keys(), stored(cluster)) == (partitions, events)

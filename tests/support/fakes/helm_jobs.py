@@ -20,7 +20,7 @@ DEFAULTS = {
     "chart": "rewind",
     "digest": "new",
     "replicas": 3,
-    "partitions": 16,
+    "partitions": 0,
     "volume_size": "100Gi",
     "storage_class": "",
     "existing_secret": "",
@@ -58,6 +58,7 @@ class FakeNamespace:
         self.objects, self.actions, self._uids = {}, [], count()
         self.new_pods = "starting"
         self.members = []
+        self.partitions = 16
         self.failures = {}  # by a part of a `rewind` command
         self.outputs = {"--dry-run": "{}"}
         self.at_pause = lambda: None
@@ -176,7 +177,10 @@ class FakeNamespace:
         if words[0] == "node" and "--dry-run" not in words:
             self.actions.append(" ".join(words[1:3]))
         nodes = [{"name": name, "former": False, "state": "up", "reasons": []} for name in self.members]
-        usual = json.dumps({"nodes": nodes, "backup": None}) if line == "status --json" else ""
+        partitions = [{"partition": number} for number in range(self.partitions + 1)]
+        usual = (
+            json.dumps({"nodes": nodes, "partitions": partitions, "backup": None}) if line == "status --json" else ""
+        )
         return next((text for part, text in self.outputs.items() if part in line), usual)
 
 

@@ -27,9 +27,23 @@ because users may number their images themselves.
 {{- .Values.jobs.image | default (ternary (include "rewind.image" .) $current (empty (include "rewind.isOldImage" .))) -}}
 {{- end }}
 
+{{/* An image's name or a tag, which has the version of the jobs' code if that is known. */}}
+{{- define "rewind.jobsVersion" -}}
+{{- coalesce .Values.jobs.image .Values.image.version .Values.image.tag (include "rewind.jobsImage" .) -}}
+{{- end }}
+
 {{/* Not empty if the jobs run the code of 0.5.0. */}}
 {{- define "rewind.hasOldJobs" -}}
-{{- regexFind "(^|:)v?0\\.5\\.0($|[^0-9])" (coalesce .Values.jobs.image .Values.image.version .Values.image.tag (include "rewind.jobsImage" .)) -}}
+{{- regexFind "(^|:)v?0\\.5\\.0($|[^0-9])" (include "rewind.jobsVersion" .) -}}
+{{- end }}
+
+{{/* The number of partitions, or nothing. The jobs of 0.5.0 to 0.8.0 need a number, so they get their default. */}}
+{{- define "rewind.partitions" -}}
+{{- if .Values.partitions -}}
+{{- int .Values.partitions -}}
+{{- else if regexFind "(^|:)v?0\\.[5-8]\\.0($|[^0-9])" (include "rewind.jobsVersion" .) -}}
+16
+{{- end -}}
 {{- end }}
 
 {{/* A quantity such as 512Mi or 250m, as a number. */}}

@@ -24,7 +24,7 @@ The jobs of rewind_node.kubernetes, and their permissions:
   "chart" .Chart.Name
   "digest" $digest
   "replicas" (int .Values.replicas)
-  "partitions" (int .Values.partitions)
+  "partitions" (include "rewind.partitions" . | int)
   "volume_size" .Values.persistence.size
   "storage_class" (.Values.persistence.storageClass | default "")
   "existing_secret" (.Values.existingSecret | default "")

@@ -141,8 +141,10 @@ spec:
             {{- end }}
             # These bootstrap the cluster. Further pods join through them.
             - {name: REWIND_SEEDS, value: "{{ include "rewind.seeds" (list . 7071) }}"}
+            {{- with include "rewind.partitions" . }}
             # Fixed when the cluster is created.
-            - {name: REWIND_PARTITIONS, value: "{{ int .Values.partitions }}"}
+            - {name: REWIND_PARTITIONS, value: "{{ . }}"}
+            {{- end }}
             # `never` once the cluster exists, so that pods that have lost all volumes wait for a restore.
             - name: REWIND_BOOTSTRAP
               valueFrom: {configMapKeyRef: {name: {{ $name }}-state, key: bootstrap, optional: true}}

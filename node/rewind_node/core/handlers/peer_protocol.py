@@ -236,13 +236,14 @@ class PeerProtocol:
             state.me,
             state.nonce,
             list(state.plan.seeds) if kind is PeerHello else seeds_to_share(state),
-            partitions=state.plan.partitions,
+            partitions=state.plan.announced_partitions,
             replication_factor=state.plan.replication_factor,
             bootstrap_record=state.bootstrap_record.pack() if state.bootstrap_record else None,
             clock=state.clock.latest,
             wall_us=state.clocks.own_us(state.now_us),
             member_us=self.clone_detector.member_us,
             log_report=self.prepared.packed_report(),
+            partitions_unset=state.plan.partitions is None,
         )
 
     # Incoming messages.

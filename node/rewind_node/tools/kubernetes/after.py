@@ -20,6 +20,7 @@ def run(job: Job) -> None:
         job.wait(lambda: _stopping(job))
         return
     job.wait(lambda: _replace_next(job, restarts_ready=False))
+    job.wait(lambda: _record_partitions(job))
     _finish_scale_in(job)
     if job.release.users:
         job.wait(lambda: _outcome(job, f"{job.release.name}-users-{job.release.digest}", if_gone=users.run))
@@ -35,6 +36,13 @@ def run(job: Job) -> None:
 def _check_current(job: Job) -> None:
     if job.is_superseded():
         raise JobError("a later revision of the release has taken over")
+
+
+def _record_partitions(job: Job) -> str:
+    """Record the number that the cluster has chosen, so that `before` can refuse another one while no node runs."""
+    if "partitions" not in job.state():
+        job.record(partitions=str(job.partition_count()))
+    return ""
 
 
 def _stopping(job: Job) -> str:

@@ -6,10 +6,10 @@ so a refusal changes nothing. Only a removal needs a running cluster, so an upgr
 
 import json
 import re
+from contextlib import suppress
 from datetime import datetime, timedelta
 from decimal import Decimal
 
-from rewind_node.config.options import DEFAULTS
 from rewind_node.keys import key_file
 from rewind_node.tools.kubernetes.api import JobError, Object
 from rewind_node.tools.kubernetes.job import CommandError, Job, has_condition
@@ -74,11 +74,11 @@ class Installed:
         return next((each["command"] for each in containers if each["name"] in ("restore", "recover")), [])
 
     def partitions(self) -> str:
-        """Return the number of partitions that the nodes were given, or "" if that is not known."""
+        """Return the number of partitions that is recorded or that the nodes were given, or "" if there is none."""
         if "partitions" in self.state or not self.pod:
-            return self.state.get("partitions", "")
+            return self.state.get("partitions", "").lstrip("0")  # The jobs before 0.9.0 record an empty value as 0.
         variables = {each["name"]: each.get("value", "") for each in self.pod["containers"][0].get("env", ())}
-        return str(variables.get("REWIND_PARTITIONS", DEFAULTS["partitions"]))
+        return str(variables.get("REWIND_PARTITIONS", ""))
 
 
 def run(job: Job) -> None:
@@ -106,7 +106,9 @@ def run(job: Job) -> None:
         _make_key(job)
     job.create("configmaps", f"{release.name}-state", data={"bootstrap": "auto"})
     _enlarge_claims(job, installed)
-    job.record(digest=release.digest, partitions=str(release.partitions), storage_class=release.storage_class)
+    job.record(
+        digest=release.digest, partitions=_partitions_to_record(job, installed), storage_class=release.storage_class
+    )
     if release.replicas:
         size = max(installed.size, release.replicas) if keeps_members else release.replicas
         job.record(size=str(size), shrinking_to=str(release.replicas) if leaving else None)
@@ -160,7 +162,7 @@ def _check_unused_claims(job: Job, installed: Installed) -> None:
         "persistence.storageClass": installed.storage_class() not in (None, release.storage_class)
         or (release.storage_class and classes != {release.storage_class}),
         "persistence.size": {size_bytes(_requested(claim)) for claim in claims} != {size_bytes(release.volume_size)},
-        "partitions": installed.partitions() not in ("", str(release.partitions)),
+        "partitions": release.partitions and installed.partitions() not in ("", str(release.partitions)),
         "replicas": 0 < release.replicas < installed.size,
     }
     if values := ", ".join(value for value, changed in is_changed.items() if changed):
@@ -208,9 +210,9 @@ def _check_stop(job: Job, installed: Installed) -> None:
 
 def _check_fixed_values(job: Job, installed: Installed) -> None:
     release = job.release
-    if installed.partitions() not in ("", str(release.partitions)):
+    if release.partitions and (existing := _existing_partitions(job, installed)) not in ("", str(release.partitions)):
         raise JobError(
-            f"partitions: the cluster was created with {installed.partitions()}, and keeps them: set that value. "
+            f"partitions: the cluster was created with {existing}, and keeps them: set that value. "
             "Only a restore with --split makes more"
         )
     if not (template := installed.claim_template):
@@ -222,6 +224,22 @@ def _check_fixed_values(job: Job, installed: Installed) -> None:
             f"persistence.size: volumes cannot shrink from {_requested(template)} to {release.volume_size}. To go back "
             f"to a revision from before an enlargement, upgrade with its values and the size {_requested(template)}"
         )
+
+
+def _existing_partitions(job: Job, installed: Installed) -> str:
+    """Return the cluster's number of partitions, or "" if that is not known. The plain manifests record none."""
+    if installed.is_serving and not installed.partitions():
+        with suppress(CommandError):
+            return str(job.partition_count())
+    return installed.partitions()
+
+
+def _partitions_to_record(job: Job, installed: Installed) -> str | None:
+    """Return the value, or without one the number of the existing cluster. None leaves it to the job `after`."""
+    if job.release.partitions:
+        return str(job.release.partitions)
+    may_be_created = installed.state.get("bootstrap") == "auto" or not installed.has_data
+    return None if may_be_created else installed.partitions() or None
 
 
 def _check_size(job: Job, installed: Installed) -> None:

@@ -5,7 +5,7 @@ The ConfigMap `NAME-state` is not part of the release, so no rollback or uninsta
 - `bootstrap`: `never` once the cluster exists. The pods read it, and then wait for a restore if all volumes are lost.
 - `size`: the number of pods that may be members. It outlasts a stop, in which `replicas` is 0.
 - `shrinking_to`: the size after a scale-in, from its start until the claims of the removed nodes are deleted.
-- `partitions`: the value with which the cluster was installed.
+- `partitions`: the value with which the cluster was installed, or without one the number that the cluster has chosen.
 - `storage_class`: the value with which the claims were made. In them, Kubernetes replaces "" with the default class.
 - `digest`: the newest revision that has passed the checks. The jobs of older ones stop.
 """
@@ -20,6 +20,7 @@ from pathlib import Path
 
 import msgspec
 
+from rewind_cluster.names import CONTROL
 from rewind_cluster.status import Status
 from rewind_cluster.util.formatting import format_age
 from rewind_node.tools.kubernetes.api import Api, JobError, Object
@@ -36,7 +37,7 @@ class Release(msgspec.Struct, frozen=True):
     chart: str  # the chart's name, or its alias in a parent chart
     digest: str  # of the revision and its values
     replicas: int
-    partitions: int
+    partitions: int  # 0 if the value is empty, which lets a cluster choose or keep its number
     volume_size: str
     storage_class: str
     existing_secret: str
@@ -104,6 +105,10 @@ class Job:
         """Return the cluster's status, or raise `CommandError`."""
         status: Status = json.loads(self.rewind("status", "--json"))
         return status
+
+    def partition_count(self) -> int:
+        """Return the running cluster's number of data partitions, or raise `CommandError`."""
+        return sum(row["partition"] != CONTROL for row in self.status()["partitions"])
 
     def remove_nodes(self, names: list[str]) -> None:
         """Return once these nodes are no members, or raise `CommandError`."""

@@ -6,7 +6,7 @@ from copy import deepcopy
 import pytest
 from fakes.helm_jobs import FakeJob
 
-from rewind_node.tools.kubernetes import before
+from rewind_node.tools.kubernetes import after, before
 from rewind_node.tools.kubernetes.api import JobError
 
 RESTORE = ["rewind-node", "restore", "s3://a/b"]
@@ -38,13 +38,7 @@ def test_an_installation_makes_a_key_once_and_lets_the_pods_bootstrap(namespace)
 
     assert key == namespace.get("secrets", "rewind")
     assert list(key["data"]) == ["cluster.key"]
-    assert namespace.state == {
-        "bootstrap": "auto",
-        "digest": "new",
-        "partitions": "16",
-        "size": "3",
-        "storage_class": "",
-    }
+    assert namespace.state == {"bootstrap": "auto", "digest": "new", "size": "3", "storage_class": ""}
     assert namespace.get("jobs", "rewind-before")["spec"] == {}, "a long removal must not meet the limit for the start"
 
 
@@ -79,6 +73,51 @@ def test_values_that_would_harm_a_running_cluster_are_refused(namespace, values,
     namespace.install()
 
     assert reason in refusal(namespace, **values)
+
+
+def forget_variables(namespace):
+    namespace.objects["statefulsets", "rewind"]["spec"]["template"]["spec"]["containers"][0]["env"].clear()
+
+
+def uninstall(namespace):
+    for kind in ("statefulsets", "pods"):
+        for name in namespace.names(kind):
+            del namespace.objects[kind, name]
+
+
+def test_without_a_value_a_cluster_keeps_its_partitions_through_upgrades_and_a_reinstallation(namespace):
+    namespace.install()
+
+    for change in (forget_variables, uninstall):
+        run(namespace)
+        change(namespace)
+    run(namespace)
+
+    assert "created with 16" in refusal(namespace, partitions=6)
+    run(namespace, partitions=16)
+
+
+@pytest.mark.parametrize("state", [{"bootstrap": "auto", "partitions": "3"}, {"partitions": "0"}, {}])
+def test_the_number_of_partitions_that_a_cluster_has_chosen_is_recorded(namespace, state):
+    namespace.install()
+    forget_variables(namespace)
+    namespace.partitions = 6
+    namespace.state.update(state)
+
+    run(namespace)
+    after.run(FakeJob(namespace))
+    uninstall(namespace)
+
+    assert "created with 6" in refusal(namespace, partitions=16)
+
+
+def test_a_cluster_whose_partitions_are_not_recorded_is_asked_for_them(namespace):
+    namespace.install()
+    forget_variables(namespace)
+    namespace.partitions = 6
+
+    assert "created with 6" in refusal(namespace, partitions=16)
+    run(namespace, partitions=6)
 
 
 def test_another_name_is_refused(namespace):
@@ -265,7 +304,7 @@ def test_a_key_whose_creation_was_retried_counts_but_a_secret_without_a_key_does
 )
 def test_a_first_installation_without_volumes_is_told_how_to_start_over(namespace, values):
     namespace.fail_to_install()
-    run(namespace)
+    run(namespace, partitions=16)
 
     assert "helm uninstall rewind" in refusal(namespace, **values)
     namespace.scale(0)

@@ -1,6 +1,7 @@
 """HTTP for other languages: `rewind gateway` serves the client's calls, and `rewind group push` posts events.
 
     server, connections   the listening socket, the limits of connections, and shutdown
+    httptools_protocol    uvicorn's HTTP for the usual requests, and `h11_protocol` for all others
     application           routing, authentication and the size of requests, with `encodings` for their bodies
     routes, subscribing   one function for each route, with `queries` and `bodies` for their input
     polls/                consumer groups for workers that poll: the route, memberships and leases

@@ -17,10 +17,10 @@ from starlette.types import Message, Receive, Scope, Send
 
 from rewind.aio.store import AsyncStore
 from rewind.engine.clock import time_limit_s
-from rewind.errors import ContextNotFound, InvalidArgument, TooLarge, Unavailable
+from rewind.errors import ContextNotFound, TooLarge, Unavailable
 from rewind.gateway import encodings, metrics, subscribing
 from rewind.gateway.connections import LINGER_S, connection_of
-from rewind.gateway.limits import KIB, MIB, Limits, Quota
+from rewind.gateway.limits import MIB, Limits, Quota
 from rewind.gateway.pages import PIECE_BYTES, Page, PageSender
 from rewind.gateway.polls import polling
 from rewind.gateway.problems import ProblemError, problem_of
@@ -96,10 +96,6 @@ class Application:
 
     def _handler(self, request: Request) -> Handler:
         scope = request.scope
-        # The HTTP parser checks this limit only for a head that arrives in pieces.
-        head_bytes = len(scope["raw_path"]) + len(scope["query_string"])
-        if head_bytes + sum(len(name) + len(value) for name, value in scope["headers"]) > self._limits.head_bytes:
-            raise InvalidArgument(f"the request's URL and headers are over {self._limits.head_bytes // KIB} KiB")
         if self._checks_host:
             _check_host(request.headers.get("host", ""))
         if scope["path"] not in self._handlers:

@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from email.utils import formatdate
-from typing import cast
 
 import uvicorn
 from uvicorn.server import ServerState
@@ -50,7 +49,7 @@ class Gateway:
         self._config = uvicorn.Config(
             application,
             interface="asgi3",
-            http="h11",
+            http="h11",  # `Connection` chooses the protocol itself.
             ws="none",
             lifespan="off",
             log_config=None,
@@ -59,7 +58,7 @@ class Gateway:
             timeout_keep_alive=int(limits.keep_alive_s) + 1,  # `Connection` closes an idle connection before this.
         )
         self._state = ServerState()
-        self._connections = cast("set[Connection]", self._state.connections)
+        self._connections: set[Connection] = set()
         self._handshakes: dict[asyncio.Task[None], None] = {}  # in the order of their start
 
     async def serve(self, listening: socket.socket) -> None:
@@ -130,7 +129,7 @@ class Gateway:
         try:
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             await asyncio.get_running_loop().connect_accepted_socket(
-                lambda: Connection(self._config, self._state, self._limits),
+                lambda: Connection(self._config, self._state, self._limits, self._connections),
                 accepted,
                 ssl=tls,
                 ssl_handshake_timeout=self._limits.request_s if tls else None,

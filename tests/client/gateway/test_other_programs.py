@@ -7,7 +7,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
-from importlib.util import find_spec
 
 import pytest
 from gateways.guide import GUIDE, environment, examples
@@ -92,7 +91,6 @@ def test_the_worker_in_curl_handles_and_acknowledges_each_event(start, memory, c
 
 
 def test_the_example_in_java(run, tmp_path):
-    assert find_spec("httptools"), "Java's requests fail with this parser, so the gateway must be able to choose it"
     (tmp_path / "Orders.java").write_text("".join(examples("java")), "utf-8")
 
     lines = run("java", "-XX:TieredStopAtLevel=1", "Orders.java")

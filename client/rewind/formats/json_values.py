@@ -25,6 +25,7 @@ DOUBLE_DIGITS_MAX = 767  # significant decimal digits of a double, written out i
 # This limits `data` in an imported line. Exports stay within `NESTING_MAX`, but those of earlier releases can have
 # almost 1,000 levels.
 IMPORTED_NESTING_MAX = 1024
+SHALLOW_BYTES_MAX = 2 * IMPORTED_NESTING_MAX  # Valid JSON of this size cannot nest deeper.
 # No valid event has more JSON items, because each takes at least two bytes of compact data (with its comma or bracket)
 # or one byte of packed metadata.
 ITEMS_MAX = DATA_BYTES_MAX // 2 + METADATA_BYTES_MAX + 100
@@ -119,7 +120,7 @@ def minified(data: bytes) -> tuple[bytes | None, bool]:
 
 def is_too_deep(data: bytes) -> bool:
     """Return whether an event's data nests deeper than msgspec reads on Python 3.11. On newer ones it goes on."""
-    return 2 * IMPORTED_NESTING_MAX < len(data) <= DATA_BYTES_MAX and _is_deeper(data, IMPORTED_NESTING_MAX)
+    return SHALLOW_BYTES_MAX < len(data) <= DATA_BYTES_MAX and _is_deeper(data, IMPORTED_NESTING_MAX)
 
 
 def compact(value: object) -> bytes:

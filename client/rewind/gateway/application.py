@@ -4,8 +4,8 @@ import asyncio
 import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
-from functools import partial
+from contextlib import nullcontext, suppress
+from functools import lru_cache, partial
 from http import HTTPStatus
 from importlib.resources import files
 from ipaddress import ip_address
@@ -82,6 +82,8 @@ class Application:
         def send_and_count(message: Message) -> Awaitable[None]:
             if "status" in message:
                 self._metrics.observe(scope["path"], message["status"], time.monotonic() - began_s)
+                if scope["method"] != "HEAD":
+                    connection_of(scope).hold_head()
             return send(message)
 
         try:
@@ -121,7 +123,7 @@ class Application:
         if key := self._key(request):
             # Any user may see them, as any may see the cluster's status. A scrape counts as a use of the key, because
             # its connections could not be opened again during an outage.
-            with (await self._stores.caller(key)).in_use():
+            with await self._stores.caller(key):
                 pass
         body = "".join(self._metrics.lines()).encode()
         headers = ((b"content-type", metrics.CONTENT_TYPE), (b"content-length", b"%d" % len(body)))
@@ -131,14 +133,14 @@ class Application:
     async def _call(self, route: Route, request: Request, send: Send) -> None:
         # The nodes accept the key before anything is parsed, so that a stranger cannot use up the quotas.
         caller = await self._stores.caller(self._key(request))
-        with caller.in_use(), self._requests.share() as count, self._bodies.share() as take:
+        with caller, self._requests.share() as count, self._bodies.share() as take:
             count(1)
             query = Query(request.scope["query_string"], ("context", *route.parameters))
             body = await self._body(request, take) if route.method == "POST" else bytearray()
             answer = await self._in_context(caller, query, partial(self._answer, route, request, query, body))
             body = bytearray()  # Free the body along with its quota, because sending the response may take long.
         if isinstance(answer, Page):
-            with caller.in_use():
+            with caller:
                 await self._send_page(request, send, answer)
         else:
             await self._send_json(send, answer)
@@ -157,14 +159,14 @@ class Application:
 
     async def _subscribe(self, request: Request, send: Send) -> None:
         caller = await self._stores.caller(self._key(request))
-        with caller.in_use(), self._requests.share() as count:
+        with caller, self._requests.share() as count:
             count(1)
             query = Query(request.scope["query_string"], ("context", *subscribing.PARAMETERS))
             await self._in_context(caller, query, lambda store: self._subscribers.serve(store, query, request, send))
 
     async def _poll(self, request: Request, send: Send) -> None:
         caller = await self._stores.caller(self._key(request))
-        with caller.in_use(), self._requests.share() as count, self._bodies.share() as take:
+        with caller, self._requests.share() as count, self._bodies.share() as take:
             count(1)
             query = Query(request.scope["query_string"], ("context", *polling.PARAMETERS))
             poll = polling.Poll(caller, query, self._target.context, await self._body(request, take))
@@ -201,12 +203,13 @@ class Application:
     async def _body(self, request: Request, take: Callable[[int], None]) -> bytearray:
         # Requiring JSON prevents cross-site request forgery: a browser lets any web page post forms and plain text to
         # any address, but JSON only after a CORS preflight, which the gateway never grants.
-        content_type, encoding = (request.headers.get(name, "") for name in ("content-type", "content-encoding"))
+        content_type, encoding = request.headers.get("content-type", ""), request.headers.get("content-encoding", "")
         if content_type.partition(";")[0].strip().lower() != JSON:
             detail = f"send the body with the header Content-Type: {JSON}"
             raise ProblemError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "BadRequest", detail)
         self._check_size("the body", int(request.headers.get("content-length", 0)))
-        encodings.check_content_encoding(encoding)
+        if encoding:
+            encodings.check_content_encoding(encoding)
         body = await self._collect(request.stream(), take, "the body")
         if encodings.is_gzip(body, encoding):
             body = await self._collect(encodings.decompress(body), take, "the decompressed body")
@@ -244,7 +247,8 @@ class Application:
             take(_counted_bytes(page.body))
             await _start_json(send, page.body)
             try:
-                async with time_limit_s(self._limits.request_s):
+                # A single write needs no timer, because the connection has the same limit for it.
+                async with nullcontext() if self._sender.is_one_write(page) else time_limit_s(self._limits.request_s):
                     await self._sender.send(page, connection, send)
             except TimeoutError:
                 connection.reset()
@@ -284,6 +288,7 @@ async def _refuse(request: Request, send: Send, problem: ProblemError) -> None:
     await send({"type": "http.response.body"})
 
 
+@lru_cache(16)
 def _check_host(header: str) -> None:
     """Refuse a name other than localhost, because a web page could reach the gateway by DNS rebinding."""
     try:

@@ -11,9 +11,10 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
 from rewind.events import TOMBSTONE_TYPES, AppendResult, Event, time_of
-from rewind.formats.json_values import is_too_deep
+from rewind.formats.json_values import SHALLOW_BYTES_MAX, is_too_deep
 from rewind.formats.metadata import json_metadata
 from rewind_cluster.clock import COUNTER_BITS
+from rewind_cluster.fast import native_fast_path
 from rewind_cluster.tags import split_tags
 
 SECOND = 1_000_000 << COUNTER_BITS  # Timestamps that are a second apart differ by this.
@@ -44,7 +45,20 @@ class _EventFields(msgspec.Struct, gc=False):
     is_tombstone: bool | UnsetType = UNSET
 
 
-def event_json(event: Event, *, base64: bool) -> bytes:
+def _metadata_json(packed: bytes) -> tuple[bytes | None, bytes]:
+    """Return the metadata, unless JSON cannot hold it, and the member `tags`. This is for the native `event_json`."""
+    tags, plain = split_tags(packed)
+    metadata = json_metadata(plain)
+    return None if metadata is None else encode(metadata), b',"tags":' + encode(tags) if tags else b""
+
+
+@lru_cache(1024)
+def _second_text(seconds: int) -> str:
+    return time_of(seconds * SECOND).strftime("%Y-%m-%dT%H:%M:%S")
+
+
+@native_fast_path(_minify, _metadata_json, _second_text, TOMBSTONE_TYPES, SHALLOW_BYTES_MAX, COUNTER_BITS)
+def event_json(event: Event, base64: bool) -> bytes:
     """Return an event as a JSON object. `base64`: give the exact bytes of its data even if they are JSON."""
     stream, version, kind, data, timestamp, position, partition, packed_id, packed_metadata = event
     text = UNSET if base64 else _json_data(data)
@@ -73,11 +87,6 @@ def _json_data(data: bytes) -> Raw | UnsetType:
         return UNSET if is_too_deep(data) else Raw(_minify(data, indent=-1))
     except (ValueError, RecursionError):
         return UNSET
-
-
-@lru_cache(1024)
-def _second_text(seconds: int) -> str:
-    return time_of(seconds * SECOND).strftime("%Y-%m-%dT%H:%M:%S")
 
 
 def on_one_line(text: bytes) -> bytes:

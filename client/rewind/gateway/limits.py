@@ -6,8 +6,8 @@ one response with events, and a *chunk* is one reply of a node.
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from rewind.core.appends.refusals import LimitRefusal
@@ -53,26 +53,13 @@ class Quota:
     """A quantity that requests share, such as bytes of memory. A request that would exceed it is refused."""
 
     def __init__(self, limit: int, refusal: str) -> None:
-        self._free = limit
-        self._refusal = refusal
+        self.free = limit
+        self.refusal = refusal
         self._held: Counter[str] = Counter()  # by context
 
-    @contextmanager
-    def share(self) -> Iterator[Callable[[int], None]]:
+    def share(self) -> "_Share":
         """Yield a function that takes an amount or raises `Overloaded`. All is given back at the end of the block."""
-        taken = 0
-
-        def take(amount: int) -> None:
-            nonlocal taken
-            if amount > self._free:
-                raise Overloaded(self._refusal)
-            self._free -= amount
-            taken += amount
-
-        try:
-            yield take
-        finally:
-            self._free += taken
+        return _Share(self)
 
     @contextmanager
     def hold(self, context: str, amount: int) -> Iterator[None]:
@@ -80,7 +67,7 @@ class Quota:
 
         Such a context gets no more than it leaves free, so that the others always find room.
         """
-        if self._held[context] > self._free:
+        if self._held[context] > self.free:
             text = f"context {context!r} has a rate limit, and too many of its appends wait in this gateway"
             raise LimitRefusal(text, context, Limit.RATE.value).error("append")
         self._held[context] += amount
@@ -90,23 +77,43 @@ class Quota:
             self._held[context] -= amount
 
 
+@dataclass(slots=True)
+class _Share:
+    """What one request has of a quota. A generator would take three times as long."""
+
+    quota: Quota
+    taken: int = 0
+
+    def __enter__(self) -> Callable[[int], None]:
+        return self._take
+
+    def __exit__(self, *_: object) -> None:
+        self.quota.free += self.taken
+
+    def _take(self, amount: int) -> None:
+        if amount > self.quota.free:
+            raise Overloaded(self.quota.refusal)
+        self.quota.free -= amount
+        self.taken += amount
+
+
 class Slots:
-    """A limit on concurrent work. A request waits for its turn, for `timeout_s` at most."""
+    """A limit on concurrent work. `async with` waits for a turn, for `timeout_s` at most, or raises `Overloaded`."""
 
     def __init__(self, count: int, timeout_s: float, work: str) -> None:
         self._semaphore = asyncio.Semaphore(count)
         self._timeout_s = timeout_s
         self._refusal = f"the gateway is busy with {count} other {work}; try again, or run more gateways"
 
-    @asynccontextmanager
-    async def slot(self) -> AsyncIterator[None]:
-        """Hold a slot for the block. Raises `Overloaded`."""
+    async def __aenter__(self) -> None:
+        if not self._semaphore.locked():
+            await self._semaphore.acquire()
+            return
         try:
-            async with time_limit_s(self._timeout_s if self._semaphore.locked() else None):
+            async with time_limit_s(self._timeout_s):
                 await self._semaphore.acquire()
         except TimeoutError:
             raise Overloaded(self._refusal) from None
-        try:
-            yield
-        finally:
-            self._semaphore.release()
+
+    async def __aexit__(self, *_: object) -> None:
+        self._semaphore.release()

@@ -58,7 +58,7 @@ class Page:
 
     def add(self, event: Event, fields: bytes = b"") -> None:
         """Add an event. `fields`: further members of its JSON object."""
-        text = event_json(event, base64=self._base64)
+        text = event_json(event, self._base64)
         if fields:
             text = b"%b,%b}" % (text[:-1], fields)
         if self._is_line and not text.isascii():
@@ -108,6 +108,10 @@ class PageSender:
     def __init__(self, limits: Limits) -> None:
         self._age_s = limits.copy_age_s
         self._rereads = asyncio.Semaphore(REREADS_MAX)
+
+    def is_one_write(self, page: Page) -> bool:
+        """Return whether `send` would write a whole page at once."""
+        return len(page.body) <= PIECE_BYTES and not page.stale_events(0, PIECE_BYTES, self._age_s)
 
     async def send(
         self, page: Page, connection: Connection, send: Send, on_piece: Callable[[], None] = lambda: None

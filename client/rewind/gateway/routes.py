@@ -198,7 +198,7 @@ class _Reads:
     async def read(self, store: AsyncStore, query: Query, _: bytearray) -> Page:
         page = _ReadPage(store, query, self._limits)
         after, before = parse_version("after", query.text("after", "0")), query.number("before", 0, lowest=1)
-        async with self._stream_slots.slot():
+        async with self._stream_slots:
             reader = store.read(
                 query.text("stream"),
                 after=after,
@@ -217,7 +217,7 @@ class _Reads:
         page, after, event_filter = kind(store, query, self._limits), query.after(), query.event_filter()
         if isinstance(after, Now):
             raise InvalidArgument("after=now is for /v1/subscribe; a read from now on would be empty")
-        async with self._context_slots.slot():
+        async with self._context_slots:
             reader = store.read_all(
                 after=after,
                 until=page.until,

@@ -9,8 +9,6 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 
 from rewind.aio.store import AsyncStore, Connecting
@@ -67,7 +65,7 @@ class _CallerKeychain(Keychain):
 
 
 class Caller:
-    """The connections of one key, which the stores of all its contexts share."""
+    """The connections of one key, which the stores of all its contexts share. A `with` block keeps them open."""
 
     def __init__(self, target: Target, gateway_keychain: Keychain) -> None:
         self._target = target
@@ -111,19 +109,13 @@ class Caller:
         """Drop the store of a context that was deleted."""
         self._stores.pop(context, None)
 
-    @contextmanager
-    def in_use(self) -> Iterator[None]:
-        """Keep the connections open during a request. A denied request does not restart their idle timeout."""
+    def __enter__(self) -> None:
         self.request_count += 1
-        used_s = None
-        try:
-            yield
-        except AccessDenied:
-            used_s = self.used_s
-            raise
-        finally:
-            self.request_count -= 1
-            self.used_s = used_s or time.monotonic()
+
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        self.request_count -= 1
+        if not isinstance(error, AccessDenied):  # A denied request does not restart the idle timeout.
+            self.used_s = time.monotonic()
 
 
 class Stores:
@@ -162,7 +154,7 @@ class Stores:
         A key that the cluster rejects is dropped, so that a removed user does not count against the limit of stores.
         """
         try:
-            async with self._opening_slots.slot():
+            async with self._opening_slots:
                 caller = self._callers.get(key)
                 if caller is None or not caller.engine.is_open:
                     caller = Caller(self._target_of(key), self._own.core.keychain)

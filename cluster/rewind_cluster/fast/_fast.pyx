@@ -4,8 +4,9 @@
 `expect(condition)` is no assertion. It raises `Unusual`, which leaves the input to the Python reference.
 `docs/internals/native.md` explains that, and lists what each file repeats.
 
-This code follows no pointers but libzmq's and those of `slices.pxi` and `mapped.pxi`, and uses no manual allocation and
-no unchecked casts of objects. Each index and each type is checked, so corrupt or hostile input ends in an exception.
+This code follows no pointers but libzmq's and those of `slices.pxi`, `mapped.pxi` and `event_json.pxi`, and uses no
+manual allocation and no unchecked casts of objects. Each index and each type is checked, so corrupt or hostile input
+ends in an exception.
 """
 
 from cpython.object cimport PyTypeObject
@@ -46,6 +47,7 @@ include "rows.pxi"
 include "events.pxi"
 include "chunks.pxi"
 include "copies.pxi"
+include "event_json.pxi"
 include "packing.pxi"
 include "mapped.pxi"
 include "pages.pxi"

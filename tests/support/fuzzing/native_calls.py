@@ -10,9 +10,10 @@ import msgpack
 from hypothesis import strategies as st
 from xxhash import xxh3_64_intdigest
 
+import rewind.gateway.event_json  # noqa: F401 - this has the gateway's pair
 import rewind_node.core.node
 import rewind_node.storage.engine.journal  # noqa: F401 - with these two all of a node's pairs are known
-from rewind import NewEvent
+from rewind import Event, NewEvent
 from rewind.core.appends.append import RUN_BYTES_TARGET, Append, Single
 from rewind.core.base import rows
 from rewind.engine.clock import now_ns
@@ -169,6 +170,7 @@ def chunk_rows(*versions: int) -> list[ChunkRow]:
     return [ChunkRow(version, 1000 * version, 1 << 60, b"e") for version in versions]
 
 
+_TAGGED = join_tags(("course:7",), msgpack.packb({"user": "7"}))
 CALLS: dict[str, st.SearchStrategy[tuple[Any, ...]]] = {
     "are_plain_names": st.tuples(some(NAMES, 2)),
     "checksums_of": st.tuples(some(NAMES | st.text())),
@@ -216,6 +218,21 @@ CALLS: dict[str, st.SearchStrategy[tuple[Any, ...]]] = {
         st.just(ORIGIN),
     ),
     "_make_events": rows_with_events(),
+    "event_json": st.tuples(
+        st.builds(
+            Event,
+            NAMES | st.text(),
+            st.integers(0, 1 << 64),
+            NAMES | st.sampled_from(["$deleted", '"', "\\"]),
+            DATAS | st.sampled_from([b"1", b' {"a b": [1.0, "\xc3\xa4"]}', b'"\xe4"', b'"%b"' % (b"x" * 2046), b"[1"]),
+            st.integers(0, 1 << 63),
+            st.integers(0, 1 << 64),
+            st.integers(0, 1024),
+            st.binary(min_size=ID_BYTES, max_size=ID_BYTES),
+            st.sampled_from([None, *map(msgpack.packb, ({"a": b""}, {"a": [1.5]}, {"a": "x" * 3000})), _TAGGED]),
+        ),
+        st.sampled_from([False, False, False, True]),
+    ),
     "_take_until": st.tuples(some(NAMES), st.sampled_from([now_ns, int]), st.sampled_from([0, 1, 1 << 62])),
     "read_part": stored_parts(),
     "decode": stored_parts().map(lambda drawn: (Entry, drawn[0])),
@@ -263,6 +280,7 @@ USUAL: dict[str, tuple[Any, ...]] = {
     "runs_of": ([Numbered(number, ("a", number, b"id", "T", b"d", None)) for number in (1, 2)],),
     "results_of": ([1, 5], 10, 20, None, 3, ORIGIN),
     "_make_events": (3, EventRow(10, 20, None, ["a"], [5], [2], b""), _EVENTS),
+    "event_json": (Event("s", 1, "T", b'{"a": 1}', 1 << 62, 10, 2, bytes(range(ID_BYTES)), _TAGGED), False),
     "_take_until": (["a", "b"], now_ns, 1 << 62),
     "read_part": (*stored(STORED_RUN, STORED_EVENTS), "a", 3, 1),
     "decode": (Entry, stored(STORED_RUN, STORED_EVENTS)[0]),

@@ -65,7 +65,7 @@ class Membership:
         await self.control.begin()
         if self._starting_until_s == math.inf and not self.has_ended:
             self._starting_until_s = time.monotonic() + JOIN_S
-            self._exit.enter_context(self._caller.in_use())  # Its connections must outlast a long lease.
+            self._exit.enter_context(self._caller)  # Its connections must outlast a long lease.
 
     async def leave(self, timeout_s: float) -> None:
         """Report the outcomes, release the partitions and free their memory."""

@@ -10,7 +10,7 @@ nothing until its first call has verified them.
 """
 
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING
 
 from rewind.calls.old_tokens import OldTokens
@@ -50,6 +50,12 @@ class AsyncEventReader(GuardedReader, AsyncIterator[Event]):
     def _prefetch(self) -> None:
         request = self._read.next_request()
         self._next = None if request is None else self._engine.prefetch(request)
+
+    def _at_hand(self) -> Iterator[Event]:
+        """Yield the next events as far as they need no request. The gateway saves a coroutine for each with this."""
+        page = self._page
+        while page.events and now_ns() < page.until_ns:
+            yield page.events.popleft()
 
     async def __anext__(self) -> Event:  # noqa: C901 - A second coroutine would slow every read.
         page, called_ns = self._page, now_ns()
@@ -119,6 +125,10 @@ class AsyncContextReader(GuardedReader, AsyncIterator[Event]):
             except BaseException:
                 self._read.put_back(partition)  # The next call requests this chunk again.
                 raise
+
+    def _at_hand(self) -> Iterator[Event]:
+        """Return some of the next events that need no request. The gateway saves a coroutine for each with this."""
+        return self._leased.at_hand
 
     async def __anext__(self) -> Event:
         if self._interrupt:

@@ -6,11 +6,14 @@ again. If one is gone, the connection is reset, because half a page cannot be ta
 """
 
 import asyncio
+import json
+import re
 import time
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable
-from itertools import groupby
-from operator import itemgetter
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from itertools import accumulate, groupby, islice
+from typing import NamedTuple
 
 from starlette.requests import ClientDisconnect
 from starlette.types import Send
@@ -25,81 +28,96 @@ from rewind.gateway.limits import KIB, Limits
 PIECE_BYTES = 64 * KIB  # A subscription's message of small events is one piece.
 REREADS_MAX = 2  # Each holds up to two whole appends.
 OPENING = b'{"events":['
-
-Fingerprint = tuple[str, int, bytes, int]  # It has an event's stream, version, ID and size. Erasure changes it.
-
-
-def _fingerprint(event: Event) -> Fingerprint:
-    return event.stream, event.version, event.packed_id, len(event.data) + len(event.packed_metadata or b"")
+# An event's JSON begins with these fields.
+STREAM_AND_VERSION = re.compile(rb'\{"stream":("(?:[^"\\]|\\.)*"),"version":(\d+)')
 
 
 class Page:
-    """A page of a store's events. It is filled with `add`, and has its `body` after `finish`.
+    """A page of a store's events. It is filled with `add` or `extend`, and has its `body` after `finish`.
 
     `is_line`: it is sent as a line of an event stream.
     """
 
     def __init__(self, store: AsyncStore, *, base64: bool, is_line: bool = False) -> None:
         self.body = b""
-        self.size = 0  # the bytes of its events
-        self.fingerprints: list[Fingerprint] = []
+        self.size = 0  # the bytes of its events, each with a comma
+        self.last_version = 0
         self._store = store
         self._base64 = base64
         self._is_line = is_line
         self._texts: list[bytes] = []
-        self._ends: list[int] = []  # Each event ends so many bytes after `_first_offset`.
-        self._first_offset = 0
+        self._offsets: Sequence[int] = ()  # where in the body each event begins, and where a further one would
         self._fresh: tuple[int, float] = (0, time.monotonic())  # The first so many events were read at this time.
-
-    @property
-    def last_version(self) -> int:
-        """The version of the last event. There must be one."""
-        return self.fingerprints[-1][1]
 
     def add(self, event: Event, fields: bytes = b"") -> None:
         """Add an event. `fields`: further members of its JSON object."""
-        text = event_json(event, self._base64)
+        text = self._json(event)
         if fields:
             text = b"%b,%b}" % (text[:-1], fields)
-        if self._is_line and not text.isascii():
-            text = on_one_line(text)
         self._texts.append(text)
         self.size += len(text) + 1
-        self._ends.append(self.size)
-        self.fingerprints.append(_fingerprint(event))
+        self.last_version = event.version
+
+    def extend(self, events: Iterable[Event], count_max: int, size_max: int) -> bool:
+        """Add events until the page has reached one of two limits, and return whether it has. It must be no line."""
+        texts, base64, size, event = self._texts, self._base64, self.size, None
+        for event in islice(events, count_max - len(texts)):
+            texts.append(text := event_json(event, base64))
+            if (size := size + len(text) + 1) >= size_max:
+                break
+        if event is not None:
+            self.size, self.last_version = size, event.version
+        return size >= size_max or len(texts) == count_max
+
+    def _json(self, event: Event) -> bytes:
+        text = event_json(event, self._base64)
+        return on_one_line(text) if self._is_line and not text.isascii() else text
 
     def finish(self, prefix: bytes = b"", suffix: bytes = b"", /, **fields: object) -> "Page":
         """Make the body: a JSON object with the events and at least one further field, between two texts."""
-        fields_without_opening_brace = encode(fields)[1:]
-        self.body = b"".join((prefix, OPENING, b",".join(self._texts), b"],", fields_without_opening_brace, suffix))
-        self._texts.clear()
-        self._first_offset = len(prefix) + len(OPENING)
-        self._fresh = len(self._ends), self._fresh[1]
+        texts, fields_without_opening_brace = self._texts, encode(fields)[1:]
+        self.body = b"".join((prefix, OPENING, b",".join(texts), b"],", fields_without_opening_brace, suffix))
+        self._offsets = [*accumulate([len(text) + 1 for text in texts], initial=len(prefix) + len(OPENING))]
+        self._fresh = len(texts), self._fresh[1]
+        texts.clear()
         return self
 
-    def stale_events(self, start: int, stop: int, age_s: float) -> slice | None:
+    def stale_events(self, start: int, stop: int, age_s: float) -> range | None:
         """Return the events that a part of the body touches, if they were not read within `age_s`."""
-        first = bisect_right(self._ends, start - self._first_offset)
-        end = min(bisect_left(self._ends, stop - self._first_offset) + 1, len(self._ends))
+        first = max(bisect_right(self._offsets, start) - 1, 0)
+        end = min(bisect_left(self._offsets, stop), len(self._offsets) - 1)
         count, read_s = self._fresh
-        return None if first >= end or (end <= count and time.monotonic() - read_s < age_s) else slice(first, end)
+        return None if first >= end or (end <= count and time.monotonic() - read_s < age_s) else range(first, end)
 
-    async def are_unchanged(self, events: slice) -> bool:
+    async def are_unchanged(self, events: range) -> bool:
         """Read events again, each run of consecutive versions at once, and return whether they are as in the body."""
         self._fresh = events.stop, time.monotonic()
-        numbered = enumerate(sorted(self.fingerprints[events]))
-        for _, pairs in groupby(numbered, lambda pair: (pair[1][0], pair[1][1] - pair[0])):
-            run = list(map(itemgetter(1), pairs))
-            stream, version, *_ = run[0]
+        numbered = enumerate(sorted(self._place(self._offsets[number]) for number in events))
+        for _, pairs in groupby(numbered, lambda pair: (pair[1].stream, pair[1].version - pair[0])):
+            run = deque(place for _, place in pairs)
             try:
-                stored = [
-                    _fingerprint(each) async for each in self._store.read(stream, after=version - 1, limit=len(run))
-                ]
+                async for event in self._store.read(run[0].stream, after=run[0].version - 1, limit=len(run)):
+                    # The closing brace is left out, because further fields may follow.
+                    if not self.body.startswith(self._json(event)[:-1], run.popleft().offset):
+                        return False
             except RewindError:
                 return False
-            if stored != run:
+            if run:
                 return False
         return True
+
+    def _place(self, offset: int) -> "_Place":
+        found = STREAM_AND_VERSION.match(self.body, offset)
+        assert found is not None
+        return _Place(json.loads(found[1]), int(found[2]), offset)
+
+
+class _Place(NamedTuple):
+    """An event's place in its stream, and in a page's body."""
+
+    stream: str
+    version: int
+    offset: int
 
 
 class PageSender:

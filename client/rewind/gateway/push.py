@@ -149,7 +149,7 @@ class _Member:
             return None
         if retry.isolation is not Isolation.NONE:
             connection.close()  # A connection from before the crash would break too, through no fault of this event.
-        answer = connection.post(event_json(event, base64=self._options.base64), delivery.attempt)
+        answer = connection.post(event_json(event, self._options.base64), delivery.attempt)
         self._admission.end(slot, broke_off=answer.status is Failure.BROKE_OFF)
         if answer.status is Failure.BROKE_OFF:
             time.sleep(DYING_S)  # The slot is kept meanwhile, so that no isolated event is sent to the dying process.

@@ -1,11 +1,12 @@
 """The routes that answer with one JSON document. Each is one call of the client, with its meaning and its errors."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from typing import cast
 
-from rewind.aio.readers import AsyncContextReader
+from rewind.aio.readers import AsyncContextReader, AsyncEventReader
 from rewind.aio.store import AsyncStore
 from rewind.arguments import Consistency
 from rewind.core.feed import Now
@@ -31,6 +32,8 @@ from rewind_cluster.names import shown
 
 PAGE_EVENTS_DEFAULT = 1000
 PAGE_EVENTS_MAX = 4096
+
+_Reader = AsyncEventReader | AsyncContextReader
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +123,7 @@ class _ReadPage(Page):
         self._size_max = limits.page_bytes
         self._seconds = limits.page_s
 
-    async def fill(self, reader: AsyncIterator[Event], has_advanced: Callable[[], bool] = bool) -> bool:
+    async def fill(self, reader: _Reader, has_advanced: Callable[[], bool] = bool) -> bool:
         """Take events from a reader, and return whether there may be a next page.
 
         The page also ends when its time is up, but only if it has events or `has_advanced` says that the reader has
@@ -134,12 +137,15 @@ class _ReadPage(Page):
             if self.size or has_advanced():
                 return True
 
-    async def _take(self, reader: AsyncIterator[Event]) -> bool:
-        async for event in reader:
-            self.add(event)
-            if self.size >= self._size_max or len(self.fingerprints) == self.limit:
+    async def _take(self, reader: _Reader) -> bool:
+        async for first in reader:
+            events = chain((first,), reader._at_hand())  # noqa: SLF001 - It is no part of the public API.
+            if self.extend(self._unsent(events), self.limit, self._size_max):
                 return True
         return False
+
+    def _unsent(self, events: Iterable[Event]) -> Iterable[Event]:
+        return events
 
 
 class _ContextPage(_ReadPage):
@@ -179,12 +185,13 @@ class _ReverseContextPage(_ContextPage):
     def next_page(self) -> dict[str, str]:
         return {"before": "-".join(map(str, (self._timestamp, *self._partitions)))}
 
-    def add(self, event: Event, fields: bytes = b"") -> None:
-        if event.timestamp != self._timestamp:
-            self._timestamp, self._partitions = event.timestamp, []
-        if event.partition not in self._partitions:
-            self._partitions.append(event.partition)
-            super().add(event, fields)
+    def _unsent(self, events: Iterable[Event]) -> Iterable[Event]:
+        for event in events:
+            if event.timestamp != self._timestamp:
+                self._timestamp, self._partitions = event.timestamp, []
+            if event.partition not in self._partitions:
+                self._partitions.append(event.partition)
+                yield event
 
 
 class _Reads:

@@ -51,6 +51,11 @@ class AsyncEventReader(GuardedReader, AsyncIterator[Event]):
         request = self._read.next_request()
         self._next = None if request is None else self._engine.prefetch(request)
 
+    @property
+    def _has_ended(self) -> bool:
+        """Whether it is known without a request that no event follows."""
+        return self._read.has_ended and not self._page.events
+
     def _at_hand(self) -> Iterator[Event]:
         """Yield the next events as far as they need no request. The gateway saves a coroutine for each with this."""
         page = self._page

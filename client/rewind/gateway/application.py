@@ -3,8 +3,8 @@
 import asyncio
 import re
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import nullcontext, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import lru_cache, partial
 from http import HTTPStatus
 from importlib.resources import files
@@ -99,7 +99,7 @@ class Application:
     def _handler(self, request: Request) -> Handler:
         scope = request.scope
         if self._checks_host:
-            _check_host(request.headers.get("host", ""))
+            _check_host(_header(request, b"host"))
         if scope["path"] not in self._handlers:
             detail = f"there is no route {shown(scope['path'])}; /openapi.json lists them"
             raise ProblemError(HTTPStatus.NOT_FOUND, "BadRequest", detail)
@@ -139,11 +139,13 @@ class Application:
             body = await self._body(request, take) if route.method == "POST" else bytearray()
             answer = await self._in_context(caller, query, partial(self._answer, route, request, query, body))
             body = bytearray()  # Free the body along with its quota, because sending the response may take long.
-        if isinstance(answer, Page):
+        if not isinstance(answer, Page):
+            await self._send_json(send, answer)
+        elif self._sender.is_one_write(answer, connection_of(request.scope)):
+            await self._send_json(send, answer.body)
+        else:
             with caller:
                 await self._send_page(request, send, answer)
-        else:
-            await self._send_json(send, answer)
 
     async def _answer(
         self, route: Route, request: Request, query: Query, body: bytearray, store: AsyncStore
@@ -192,7 +194,7 @@ class Application:
         """Return the caller's secret key, or "" if the gateway has no credentials and so takes no keys."""
         if self._target.credentials is None:
             return ""
-        scheme, _, key = request.headers.get("authorization", "").partition(" ")
+        scheme, _, key = _header(request, b"authorization").partition(" ")
         key = key.strip().lower()
         if scheme.lower() != "bearer" or not is_key(key):
             detail = "send the header Authorization: Bearer KEY, with the secret-key of a file from `rewind user add`"
@@ -203,27 +205,32 @@ class Application:
     async def _body(self, request: Request, take: Callable[[int], None]) -> bytearray:
         # Requiring JSON prevents cross-site request forgery: a browser lets any web page post forms and plain text to
         # any address, but JSON only after a CORS preflight, which the gateway never grants.
-        content_type, encoding = request.headers.get("content-type", ""), request.headers.get("content-encoding", "")
+        content_type, encoding = _header(request, b"content-type"), _header(request, b"content-encoding")
         if content_type.partition(";")[0].strip().lower() != JSON:
             detail = f"send the body with the header Content-Type: {JSON}"
             raise ProblemError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "BadRequest", detail)
-        self._check_size("the body", int(request.headers.get("content-length", 0)))
+        self._check_size("the body", int(_header(request, b"content-length") or 0))
         if encoding:
             encodings.check_content_encoding(encoding)
-        body = await self._collect(request.stream(), take, "the body")
+        body, has_more = bytearray(), True
+        while has_more:
+            message = await request.receive()
+            if message["type"] == "http.disconnect":
+                raise ClientDisconnect
+            self._extend("the body", body, message["body"], take)
+            has_more = message["more_body"]
         if encodings.is_gzip(body, encoding):
-            body = await self._collect(encodings.decompress(body), take, "the decompressed body")
+            compressed, body = body, bytearray()
+            async for piece in encodings.decompress(compressed):
+                self._extend("the decompressed body", body, piece, take)
         text = encodings.as_utf8(body, content_type)
         take(max(0, len(text) - len(body)))
         return text
 
-    async def _collect(self, chunks: AsyncIterator[bytes], take: Callable[[int], None], name: str) -> bytearray:
-        body = bytearray()
-        async for chunk in chunks:
-            self._check_size(name, len(body) + len(chunk))
-            take(len(chunk))
-            body += chunk
-        return body
+    def _extend(self, name: str, body: bytearray, piece: bytes, take: Callable[[int], None]) -> None:
+        self._check_size(name, len(body) + len(piece))
+        take(len(piece))
+        body += piece
 
     def _check_size(self, name: str, body_bytes: int) -> None:
         if body_bytes > self._limits.body_bytes:
@@ -247,14 +254,21 @@ class Application:
             take(_counted_bytes(page.body))
             await _start_json(send, page.body)
             try:
-                # A single write needs no timer, because the connection has the same limit for it.
-                async with nullcontext() if self._sender.is_one_write(page) else time_limit_s(self._limits.request_s):
+                async with time_limit_s(self._limits.request_s):
                     await self._sender.send(page, connection, send)
             except TimeoutError:
                 connection.reset()
                 return False
             await send({"type": "http.response.body"})
             return True
+
+
+def _header(request: Request, name: bytes) -> str:
+    """Return the first value of a header, or "". Starlette's `headers` take several times as long."""
+    for each, value in request.scope["headers"]:
+        if each == name:
+            return str(value, "latin-1")
+    return ""
 
 
 def _counted_bytes(body: bytes) -> int:

@@ -12,7 +12,7 @@ from msgspec import UNSET, Raw, UnsetType
 
 from rewind.events import TOMBSTONE_TYPES, AppendResult, Event, time_of
 from rewind.formats.json_values import SHALLOW_BYTES_MAX, is_too_deep
-from rewind.formats.metadata import json_metadata
+from rewind.formats.metadata import flat_metadata, json_metadata
 from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.fast import native_fast_path
 from rewind_cluster.tags import split_tags
@@ -47,6 +47,8 @@ class _EventFields(msgspec.Struct, gc=False):
 
 def _metadata_json(packed: bytes) -> tuple[bytes | None, bytes]:
     """Return the metadata, unless JSON cannot hold it, and the member `tags`. This is for the native `event_json`."""
+    if flat := flat_metadata(packed):  # It has no tags, because they are a list.
+        return encode(flat), b""
     tags, plain = split_tags(packed)
     metadata = json_metadata(plain)
     return None if metadata is None else encode(metadata), b',"tags":' + encode(tags) if tags else b""

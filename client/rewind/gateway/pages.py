@@ -127,9 +127,10 @@ class PageSender:
         self._age_s = limits.copy_age_s
         self._rereads = asyncio.Semaphore(REREADS_MAX)
 
-    def is_one_write(self, page: Page) -> bool:
-        """Return whether `send` would write a whole page at once."""
-        return len(page.body) <= PIECE_BYTES and not page.stale_events(0, PIECE_BYTES, self._age_s)
+    def is_one_write(self, page: Page, connection: Connection) -> bool:
+        """Return whether `send` would write a whole page at once, so that it may be sent like any small response."""
+        must_wait = connection.has_unsent_bytes or page.stale_events(0, PIECE_BYTES, self._age_s)
+        return len(page.body) <= PIECE_BYTES and not must_wait
 
     async def send(
         self, page: Page, connection: Connection, send: Send, on_piece: Callable[[], None] = lambda: None

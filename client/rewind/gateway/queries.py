@@ -54,7 +54,8 @@ class Query:
     def __init__(self, query_string: bytes, known: Collection[str]) -> None:
         self.timeout_s: float | None = None  # for an append that must end sooner than others
         try:
-            self._values = parse_qs(query_string.decode(), keep_blank_values=True, errors="strict")
+            text = query_string.decode()
+            self._values = parse_qs(text, keep_blank_values=True, errors="strict") if text else {}
         except UnicodeDecodeError:
             raise InvalidArgument("the query is not percent-encoded UTF-8") from None
         for name, values in self._values.items():

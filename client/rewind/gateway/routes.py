@@ -139,13 +139,26 @@ class _ReadPage(Page):
 
     async def _take(self, reader: _Reader) -> bool:
         async for first in reader:
-            events = chain((first,), reader._at_hand())  # noqa: SLF001 - It is no part of the public API.
-            if self.extend(self._unsent(events), self.limit, self._size_max):
+            if self._take_at_hand(first, reader):
                 return True
         return False
 
+    def _take_at_hand(self, first: Event, reader: _Reader) -> bool:
+        events = chain((first,), reader._at_hand())  # noqa: SLF001 - It is no part of the public API.
+        return self.extend(self._unsent(events), self.limit, self._size_max)
+
     def _unsent(self, events: Iterable[Event]) -> Iterable[Event]:
         return events
+
+
+class _StreamPage(_ReadPage):
+    """A page of a stream."""
+
+    async def fill_from_stream(self, reader: AsyncEventReader) -> bool:
+        """Do what `fill` does, but set no timer if the first chunk has the whole page, as it usually does."""
+        if (first := await anext(reader, None)) is None:
+            return False
+        return self._take_at_hand(first, reader) or (not reader._has_ended and await self.fill(reader))  # noqa: SLF001
 
 
 class _ContextPage(_ReadPage):
@@ -203,7 +216,7 @@ class _Reads:
         self._context_slots = Slots(limits.context_reads, timeout_s, "reads of contexts")
 
     async def read(self, store: AsyncStore, query: Query, _: bytearray) -> Page:
-        page = _ReadPage(store, query, self._limits)
+        page = _StreamPage(store, query, self._limits)
         after, before = parse_version("after", query.text("after", "0")), query.number("before", 0, lowest=1)
         async with self._stream_slots:
             reader = store.read(
@@ -215,7 +228,7 @@ class _Reads:
                 consistency=_consistency(query),
                 at_least=query.optional("at_least"),
             )
-            more = await page.fill(reader)
+            more = await page.fill_from_stream(reader)
         final_version = (after or 0) + 1 if page.reverse else before - 1
         return page.finish(more=more and page.last_version != final_version, token=reader.token)
 

@@ -12,6 +12,7 @@ import {
 import { Semaphore } from "./semaphore.js";
 import { onAbort } from "./signals.js";
 import { checkDuration, pause, TRY_SHARE_MIN } from "./time.js";
+import { type HttpResponse, type Transport, withFetch } from "./transport.js";
 
 export interface ConnectOptions {
   /** The gateways, such as `http://127.0.0.1:7073`. Calls stay with one until it fails. */
@@ -24,6 +25,8 @@ export interface ConnectOptions {
   timeout?: number | undefined;
   /** Gets the errors that `subscribe` and `consume` outlast, those of handlers too. The default is `console.warn`. */
   onError?: ((error: unknown) => void) | undefined;
+  /** Sends the requests. The default uses `fetch`. In Node, `nodeHttp` from `rewind-eventstore/node` is faster. */
+  transport?: Transport | undefined;
 }
 
 export interface CallOptions {
@@ -48,8 +51,13 @@ export interface Call extends Request, CallOptions {
 const TIMEOUT = 10_000;
 // Node opens up to two connections for each request in flight, and a gateway has 1,024 for all its callers.
 const REQUESTS_MAX = 256;
-// Next.js 14 otherwise caches answers, also to a POST. `cache: "no-store"` would throw in older Cloudflare Workers.
-const UNCACHED = { next: { revalidate: 0 } };
+
+/** What all requests of a store share. `onReached` is called when a gateway has answered. */
+interface Sender {
+  transport: Transport;
+  headers: Record<string, string>;
+  onReached: () => void;
+}
 
 /** One try of a request. It has its own controller, because `fetch` leaks listeners on a long-lived signal. */
 export class Exchange {
@@ -60,8 +68,7 @@ export class Exchange {
   constructor(
     readonly url: string,
     readonly request: Request,
-    private readonly headers: Record<string, string>,
-    private readonly onReached: () => void,
+    private readonly sender: Sender,
     signal?: AbortSignal,
   ) {
     signal?.throwIfAborted();
@@ -70,17 +77,17 @@ export class Exchange {
   }
 
   /** Sends the request, and returns its response if that has status 200 and this media type. */
-  async send(mediaType: string, headersOfPost: Record<string, string> = {}): Promise<Response> {
+  async send(mediaType: string, headersOfPost: Record<string, string> = {}): Promise<HttpResponse> {
     const { body } = this.request;
-    const response = await fetch(this.#target, {
-      ...(body === undefined ? { headers: this.headers } : post(body, { ...this.headers, ...headersOfPost })),
-      ...UNCACHED,
-      redirect: "manual", // A redirection could turn a POST into a GET.
+    const { transport, headers, onReached } = this.sender;
+    const response = await transport(this.#target, {
+      headers: body === undefined ? headers : { ...headers, ...headersOfPost, "content-type": "application/json" },
+      body,
       signal: this.#controller.signal,
     });
     const isExpected = response.status === 200 && response.headers.get("content-type")?.startsWith(mediaType);
     const error = isExpected ? undefined : await responseError(this.url, response);
-    if (!(error instanceof NoAnswer)) this.onReached();
+    if (!(error instanceof NoAnswer)) onReached();
     if (error) throw error;
     return response;
   }
@@ -120,31 +127,37 @@ export class Exchange {
   }
 }
 
-function post(json: string, headers: Record<string, string>): RequestInit {
-  // If a reused connection breaks, Deno silently sends the request again, unless its body is a stream.
-  const body = "Deno" in globalThis ? { body: new Blob([json]).stream(), duplex: "half" } : { body: json };
-  return { method: "POST", headers: { ...headers, "content-type": "application/json" }, ...body };
-}
-
 /** The gateways of a store. Requests go to one of them until it fails. */
 export class Gateways {
   readonly timeout: number;
   readonly onError: (error: unknown) => void;
   readonly #urls: string[];
-  readonly #headers: Record<string, string> = {};
+  readonly #sender: Sender;
   readonly #context: string | undefined;
   readonly #requests = new Semaphore(REQUESTS_MAX);
   #wasReached = false;
 
-  constructor({ urls, key, context, timeout = TIMEOUT, onError = warn, ...unknown }: ConnectOptions) {
+  constructor({
+    urls,
+    key,
+    context,
+    timeout = TIMEOUT,
+    onError = warn,
+    transport = withFetch,
+    ...unknown
+  }: ConnectOptions) {
     refuseUnknown(unknown);
+    if (typeof transport !== "function") {
+      throw new InvalidArgument('transport is no function; give nodeHttp from "rewind-eventstore/node", or none');
+    }
+    this.#sender = { transport, headers: {}, onReached: () => (this.#wasReached = true) };
     this.#urls = [...new Set([urls].flat().map(checkUrl))];
     if (!this.#urls.length) throw new InvalidArgument("urls is empty; give the URL of a gateway");
     if (key) {
       if (!/^[0-9a-f]{64}$/i.test(key.trim())) {
         throw new InvalidArgument("key is not 64 hexadecimal digits; give the secret-key of a user's file");
       }
-      this.#headers.authorization = `Bearer ${key.trim()}`;
+      this.#sender.headers.authorization = `Bearer ${key.trim()}`;
     }
     this.#context = context;
     this.timeout = checkDuration("timeout", timeout);
@@ -154,7 +167,7 @@ export class Gateways {
 
   exchange(request: Request, signal?: AbortSignal, url = this.#urls[0] as string): Exchange {
     const query = { context: this.#context, ...request.query };
-    return new Exchange(url, { ...request, query }, this.#headers, () => (this.#wasReached = true), signal);
+    return new Exchange(url, { ...request, query }, this.#sender, signal);
   }
 
   /** Goes on to the next gateway, unless a concurrent request has done so already. */

@@ -16,6 +16,7 @@ export type { ContextReader, Filter, ReadAllOptions, ReadOptions } from "./readi
 export { connect, type Store } from "./store.js";
 export type { Page, SubscribeOptions } from "./subscription.js";
 export { covers, type MaybeTombstone } from "./tombstones.js";
+export type { Transport } from "./transport.js";
 export type {
   Append,
   AppendManyOptions,

@@ -1,4 +1,5 @@
 import * as errors from "./errors.js";
+import type { HttpResponse } from "./transport.js";
 
 const CLASSES = new Map(Object.values(errors).map((each) => [each.code, each]));
 
@@ -40,9 +41,9 @@ export function connectionError(url: string, thrown: unknown): NoAnswer {
 }
 
 /** Returns the error for a response that is not the expected one. */
-export async function responseError(url: string, response: Response): Promise<errors.RewindError> {
+export async function responseError(url: string, response: HttpResponse): Promise<errors.RewindError> {
   if (response.headers.get("content-type")?.startsWith("application/problem+json")) {
-    const problem = await response.json();
+    const problem = JSON.parse(await response.text());
     if (typeof problem?.code === "string" && problem.status === response.status) return errorOf(problem);
   }
   if (response.status === 413) {

@@ -2,11 +2,11 @@ import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { test } from "node:test";
-import { connect, InvalidArgument, Park } from "rewind-eventstore";
-import { deferred, event, gateways, proxy, rejects, seeded, store, unique } from "./support.js";
+import { InvalidArgument, Park } from "rewind-eventstore";
+import { connect, deferred, event, gateways, onFetch, proxy, rejects, seeded, store, unique } from "./support.js";
 
 /** Fills streams, and returns a function that consumes them through a proxy, which records the answers. */
-async function groupOf(t, streams, length, choose = () => {}, onError = () => {}) {
+async function groupOf(t, streams, length, choose = () => {}, onError = () => {}, open = connect) {
   const [prefix, group, stop] = [`${randomUUID()}-`, randomUUID(), new AbortController()];
   for (let number = 0; number < streams; number++) {
     await store.append(
@@ -20,7 +20,7 @@ async function groupOf(t, streams, length, choose = () => {}, onError = () => {}
     for (const [kind, list] of Object.entries(JSON.parse(body))) answers[kind].push(...list);
     return choose(url, body, answers);
   });
-  const worker = connect({ urls, onError: (error) => onError(errors.push(error)) });
+  const worker = open({ urls, onError: (error) => onError(errors.push(error)) });
   t.after(() => stop.abort());
   const consume = (handler, options) => worker.consume(group, handler, { prefix, signal: stop.signal, ...options });
   return { consume, stop, answers, errors };
@@ -159,7 +159,7 @@ test("a slow handler keeps no memory for the events that pass it", async (t) => 
 });
 
 test("a page that is on its way at an abort is released", async (t) => {
-  const { consume, stop, answers } = await groupOf(t, 1, 1);
+  const { consume, stop, answers } = await groupOf(t, 1, 1, undefined, undefined, onFetch);
   const realFetch = fetch;
   t.mock.method(globalThis, "fetch", async (url, options) => {
     const response = await realFetch(url, options);
@@ -229,7 +229,7 @@ test("an answer that does not get through frees its slot, and is still sent befo
     return Response.json({ events: ack ? [] : [{ receipt: receipts.shift(), attempt: 1 }], stale: [] });
   });
 
-  await connect({ urls: gateways, timeout: 50 }).consume("g", () => receipts.length || stop.abort(), {
+  await onFetch({ timeout: 50 }).consume("g", () => receipts.length || stop.abort(), {
     signal: stop.signal,
   });
 
@@ -250,7 +250,7 @@ test("without an extension, a handler goes on only while the gateway accepts its
     return ended.promise;
   };
 
-  await store.consume("g", handler, { lease: 3000, concurrency: 3, signal: stop.signal });
+  await onFetch().consume("g", handler, { lease: 3000, concurrency: 3, signal: stop.signal });
 
   assert.deepEqual([aborted, acked], [["lost", "short"], ["kept"]]);
 });

@@ -1,15 +1,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setImmediate } from "node:timers/promises";
-import {
-  ConditionFailed,
-  ContextNotFound,
-  connect,
-  EventsDeleted,
-  InvalidArgument,
-  Unavailable,
-} from "rewind-eventstore";
-import { all, deferred, event, gateways, proxy, rejects, serve, store, sum, unique } from "./support.js";
+import { ConditionFailed, ContextNotFound, EventsDeleted, InvalidArgument, Unavailable } from "rewind-eventstore";
+import { all, connect, deferred, event, gateways, proxy, rejects, serve, store, sum, unique } from "./support.js";
 
 const numbers = (count) => Array.from({ length: count }, (_, index) => index + 1);
 const versions = async (events) => (await all(events)).map((each) => each.version);

@@ -5,12 +5,13 @@ import { getEventListeners } from "node:events";
 import { test } from "node:test";
 import { setImmediate } from "node:timers/promises";
 import { runInNewContext } from "node:vm";
-import { connect, DeadlineExceeded, InvalidArgument, OutcomeUnknown, TooLarge, Unavailable } from "rewind-eventstore";
-import { all, deferred, event, gateways, rejects, serve, store, stored, unique } from "./support.js";
+import { DeadlineExceeded, InvalidArgument, OutcomeUnknown, TooLarge, Unavailable } from "rewind-eventstore";
+import { all, connect, deferred, event, gateways, onFetch, rejects, serve, store, stored, unique } from "./support.js";
 
 test("no request may be cached by Next.js, which gets back what it throws to stop prerendering", async (t) => {
   const thrown = Object.assign(new Error("dynamic"), { digest: "DYNAMIC_SERVER_USAGE" });
   const fetched = t.mock.method(globalThis, "fetch", () => Promise.reject(thrown));
+  const store = onFetch();
 
   await assert.rejects(store.erase("s", "all", { expected: "any" }), thrown);
   await assert.rejects(store.version("s"), thrown);
@@ -64,6 +65,7 @@ test("calls beyond 256 wait, share a listener, and are not sent if they end in t
   const [answer, { signal }, hasty] = [deferred(), new AbortController(), new AbortController()];
   const { mock } = t.mock.method(globalThis, "fetch", () => answer.promise.then(() => Response.json({ version: 1 })));
   mock.mockImplementationOnce(async () => new Response("", { status: 502 }));
+  const store = onFetch();
   const append = (options) => store.append("s", [event()], { expected: 0, signal, ...options });
   t.after(() => answer.resolve());
 
@@ -103,7 +105,7 @@ test("after a proxy's 404 all calls go to the next gateway, except a write that 
 test("a 404 from all URLs is thrown only if none has ever worked", async (t) => {
   const statuses = [404, 404, 404, 404, 200, 404, 404, 404, 200];
   t.mock.method(globalThis, "fetch", async () => Response.json({ version: 7 }, { status: statuses.shift() }));
-  const fresh = connect({ urls: gateways, onError: () => {} });
+  const fresh = onFetch();
 
   await rejects(fresh.consume("g", assert.fail), Unavailable, /404/);
   await rejects(all(fresh.subscribe()), Unavailable, /404/);

@@ -4,10 +4,16 @@ import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import http from "node:http";
-import { connect } from "rewind-eventstore";
+import * as rewind from "rewind-eventstore";
+import { nodeHttp } from "rewind-eventstore/node";
+
+const transport = process.env.TRANSPORT === "nodeHttp" ? nodeHttp : undefined;
+export const connect = (options) => rewind.connect({ transport, ...options });
 
 export const gateways = process.env.GATEWAYS.split(",");
 export const store = connect({ urls: gateways, timeout: 60_000, onError: () => {} });
+/** Returns a store with the default transport, for a test that replaces `fetch`. */
+export const onFetch = (options) => rewind.connect({ urls: gateways, timeout: 60_000, onError: () => {}, ...options });
 
 /** Returns a name that no other test uses. As a prefix, it keeps its streams in one partition. */
 export const unique = () => `{${randomUUID()}}`;

@@ -1,10 +1,11 @@
 // Calls that the compiler must accept, and mistakes that it must refuse.
 
 import { connect, covers, WrongExpectedVersion } from "rewind-eventstore";
+import { nodeHttp } from "rewind-eventstore/node";
 
 type OrderEvent = { type: "Placed"; data: { buyer: string } } | { type: "Paid"; data: { cents: number } };
 
-const store = connect<OrderEvent>({ urls: "http://127.0.0.1:7073", key: undefined });
+const store = connect<OrderEvent>({ urls: "http://127.0.0.1:7073", key: undefined, transport: nodeHttp });
 const is = <T>(value: T) => value;
 
 try {

@@ -5,9 +5,11 @@ import { test } from "node:test";
 import * as rewind from "rewind-eventstore";
 import {
   all,
+  connect,
   deadUrl,
   event,
   gateways,
+  onFetch,
   proxy,
   rejects,
   seeded,
@@ -19,7 +21,7 @@ import {
   withFirstWrite,
 } from "./support.js";
 
-const { connect, InvalidArgument, OutcomeUnknown, Unavailable } = rewind;
+const { InvalidArgument, OutcomeUnknown, Unavailable } = rewind;
 const problem = (response, status, code, fields = {}) =>
   response
     .writeHead(status, { "content-type": "application/problem+json" })
@@ -227,7 +229,7 @@ test("a host that cannot be reached has written nothing", async (t) => {
   const cause = Object.assign(new Error("connect EHOSTUNREACH"), { code: "EHOSTUNREACH", syscall: "connect" });
   t.mock.method(globalThis, "fetch", () => Promise.reject(new TypeError("fetch failed", { cause })));
 
-  await rejects(store.append("s", [event()], { expected: "any", timeout: 500 }), Unavailable);
+  await rejects(onFetch().append("s", [event()], { expected: "any", timeout: 500 }), Unavailable);
 });
 
 test("a host name that the gateway does not serve is refused at once", async (t) => {
@@ -244,7 +246,7 @@ test("in Deno a body is a stream, which its fetch cannot send again by itself", 
   globalThis.Deno = {};
   t.after(() => delete globalThis.Deno);
 
-  await store.append(stream, [event("ü😀")], { expected: "any" });
+  await onFetch().append(stream, [event("ü😀")], { expected: "any" });
 
   assert.ok(fetched.mock.calls[0].arguments[1].body instanceof ReadableStream);
   assert.deepEqual(await stored(stream), ["ü😀"]);

@@ -148,19 +148,21 @@ def test_the_tarball_has_the_version_of_rewind_and_no_dependencies(shop):
 
 def test_require_gives_the_same_classes_as_import_and_has_types(shop):
     (shop / "mixed.cjs").write_text(COMMONJS, "utf-8")
-    (shop / "typed.cts").write_text('export { connect } from "rewind-eventstore";', "utf-8")
+    exports = 'export { connect } from "rewind-eventstore"; export { nodeHttp } from "rewind-eventstore/node";'
+    (shop / "typed.cts").write_text(exports, "utf-8")
 
     run(shop, "npx tsc --strict --noEmit --module node16 typed.cts")
 
     assert run(shop, "node mixed.cjs") == "[]\n"
 
 
-def test_the_tests_of_the_package_pass(package, shop, cluster, start_gateway):
-    shutil.copytree(package / "test", shop / "test")
-    gateways = [start_gateway(cluster) for _ in range(2)]
+@pytest.mark.parametrize("transport", ["fetch", "nodeHttp"])
+def test_the_tests_of_the_package_pass(package, shop, cluster, start_gateway, transport):
+    shutil.copytree(package / "test", shop / "test", dirs_exist_ok=True)
+    gateways = ",".join(map(Program.url, [start_gateway(cluster) for _ in range(2)]))
 
     run(shop, f"npx tsc {STRICT} test/types.ts")
-    printed = run(shop, "node --test --test-reporter=tap test/*.test.js", GATEWAYS=",".join(map(Program.url, gateways)))
+    printed = run(shop, "node --test --test-reporter=tap test/*.test.js", GATEWAYS=gateways, TRANSPORT=transport)
 
     assert int(re.search(r"^# pass (\d+)", printed, re.MULTILINE)[1]) > 40
 

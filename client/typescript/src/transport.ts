@@ -1,0 +1,37 @@
+/** A request to a gateway. It is a POST if it has a body. */
+export interface HttpRequest {
+  headers: Record<string, string>;
+  body: string | undefined;
+  /** Ends the request, and makes all that waits for its response fail. */
+  signal: AbortSignal;
+}
+
+/** The part of a `Response` of `fetch` that a store uses. */
+export interface HttpResponse {
+  status: number;
+  headers: { get(name: "content-type"): string | null };
+  text(): Promise<string>;
+  body: { getReader(): { read(): Promise<{ done?: boolean | undefined; value?: Uint8Array | undefined }> } } | null;
+}
+
+/** Sends a request once, and returns when the response's headers have come. It must follow no redirection. */
+export type Transport = (url: string, request: HttpRequest) => Promise<HttpResponse>;
+
+// Next.js 14 otherwise caches answers, also to a POST. `cache: "no-store"` would throw in older Cloudflare Workers.
+const UNCACHED = { next: { revalidate: 0 } };
+
+/** The default transport. It looks `fetch` up for each request, because frameworks and tests replace that. */
+export const withFetch: Transport = (url, { headers, body, signal }) =>
+  fetch(url, {
+    ...(body === undefined ? {} : post(body)),
+    ...UNCACHED,
+    headers,
+    redirect: "manual", // A redirection could turn a POST into a GET.
+    signal,
+  });
+
+function post(json: string): RequestInit {
+  // If a reused connection breaks, Deno silently sends the request again, unless its body is a stream.
+  const body = "Deno" in globalThis ? { body: new Blob([json]).stream(), duplex: "half" } : { body: json };
+  return { method: "POST", ...body };
+}

@@ -1,0 +1,75 @@
+// What both transports must do with connections and responses. All other tests run on both too.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { test } from "node:test";
+import { InvalidArgument, OutcomeUnknown, Unavailable } from "rewind-eventstore";
+import { connect, deferred, event, gateways, rejects, serve, store, unique } from "./support.js";
+
+const JSON_TYPE = { "content-type": "application/json" };
+
+test("only the default transport calls fetch", async (t) => {
+  const { mock } = t.mock.method(globalThis, "fetch");
+
+  await store.version(unique());
+
+  assert.equal(mock.callCount(), process.env.TRANSPORT === "nodeHttp" ? 0 : 1);
+  assert.throws(() => connect({ urls: gateways, transport: "node" }), InvalidArgument);
+});
+
+test("calls one after the other reuse their connections", async (t) => {
+  const sockets = new Set();
+  const urls = await serve(t, (request, response) => {
+    sockets.add(request.socket);
+    response.writeHead(200, JSON_TYPE).end('{"version":1}');
+  });
+  const own = connect({ urls });
+
+  for (let calls = 0; calls < 20; calls++) await own.version("s");
+
+  assert.ok(sockets.size <= 2, `${sockets.size} connections`);
+});
+
+test("a character that is split between two packets stays whole", async (t) => {
+  const bytes = Buffer.from('{"events":[{"data":"😀","version":1}],"more":false}');
+  const urls = await serve(t, (_, response) => {
+    response.writeHead(200, JSON_TYPE).write(bytes.subarray(0, 22), () => response.end(bytes.subarray(22)));
+  });
+
+  for await (const each of connect({ urls }).read("s")) return assert.equal(each.data, "😀");
+  assert.fail("no event");
+});
+
+test("a redirection is not followed, and a switch of protocols is no answer", async (t) => {
+  for (const status of [307, 101]) {
+    const headers = { location: `${gateways[0]}/v1/append`, connection: "upgrade", upgrade: "other" };
+    const urls = await serve(t, (_, response) => response.writeHead(status, headers).end());
+
+    await rejects(connect({ urls }).append("s", [event()], { expected: "any" }), OutcomeUnknown);
+  }
+});
+
+test("a timeout closes the connection, before the response and in the middle of it", async (t) => {
+  for (const begin of [() => {}, (response) => response.writeHead(200, JSON_TYPE).write("{")]) {
+    const closed = deferred();
+    const urls = await serve(t, (_, response) => {
+      closed.resolve(once(response, "close"));
+      begin(response);
+    });
+
+    await rejects(connect({ urls, timeout: 2000 }).version("s"), Unavailable, /did not answer within/);
+    await closed.promise;
+  }
+});
+
+test("leaving a subscription closes its connection", async (t) => {
+  const closed = deferred();
+  const urls = await serve(t, (_, response) => {
+    closed.resolve(once(response, "close"));
+    response.writeHead(200, { "content-type": "text/event-stream" }).write('data: {"events":[],"checkpoint":"c"}\n\n');
+  });
+
+  for await (const _ of connect({ urls }).subscribe()) break;
+
+  await closed.promise;
+});

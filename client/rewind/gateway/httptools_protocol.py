@@ -9,7 +9,6 @@ last request instead of the one that is being answered. Here it gets one request
 
 import re
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 import uvicorn
@@ -80,28 +79,32 @@ class HttptoolsProtocol(httptools_impl.HttpToolsProtocol):
                 self._hand_over()
 
     def _parse_head(self, size: int) -> None:
-        previous = self.cycle
-        if USUAL_REQUEST_LINE.match(self._unparsed):
-            with suppress(HttpParserError):
-                self.parser.feed_data(UPGRADE.sub(IGNORED, self._unparsed[:size]))
+        head, previous = self._unparsed[:size], self.cycle
+        # httptools overlooks a value such as `close` or `chunked` if certain white space follows it.
+        is_usual = USUAL_REQUEST_LINE.match(head) and b"\t" not in head and b" \r" not in head
+        is_parsed = is_usual and self._feed(UPGRADE.sub(IGNORED, head))
         if self.cycle is previous:
             self._hand_over()
-        else:
+        elif is_parsed:
             del self._unparsed[:size]
+        else:  # httptools checks the framing only after the application has been started.
+            self._refuse_body()
 
     def _parse_body(self) -> None:
         """Parse the rest of a body that has a length. Chunks are parsed by lines, because they end with one."""
         piece = self._unparsed[: self._body_bytes_left or self._unparsed.find(b"\n") + 1 or None]
         del self._unparsed[: len(piece)]
         self._framing_bytes += len(piece)
-        try:
-            self.parser.feed_data(piece)
-        except HttpParserError:
+        if not self._feed(piece) or self._framing_bytes > self._limits.head_bytes:
             self._refuse_body()
-        else:
-            self.headers.clear()  # These are trailers.
-            if self._framing_bytes > self._limits.head_bytes:
-                self._refuse_body()
+        self.headers.clear()  # These are trailers.
+
+    def _feed(self, data: bytes | bytearray) -> bool:
+        try:
+            self.parser.feed_data(data)
+        except HttpParserError:
+            return False
+        return True
 
     def _refuse_body(self) -> None:
         self._unparsed.clear()

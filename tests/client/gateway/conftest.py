@@ -10,6 +10,7 @@ import pytest
 from gateways.running import Caller, Program, in_thread
 
 import rewind
+from rewind.gateway import connections
 from rewind_node.testing import MemoryCluster
 
 
@@ -56,3 +57,10 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Program]]:
 def not_waiting_for_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the gateways of this process stop at once, although workers hold events. Use it before `caller`."""
     monkeypatch.setattr("rewind.gateway.server.WORKERS_SHARE", 0)
+
+
+@pytest.fixture(params=["httptools", "h11"])
+def parser(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run a test twice: as installed, and with the gateways of this process as if httptools were missing."""
+    assert connections.HAS_HTTPTOOLS
+    monkeypatch.setattr(connections, "HAS_HTTPTOOLS", request.param == "httptools")

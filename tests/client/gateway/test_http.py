@@ -63,6 +63,7 @@ def test_a_body_that_cannot_be_stored_as_sent_is_refused_with_its_cause(caller, 
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("parser")
 def test_an_early_refusal_reaches_a_caller_that_is_still_sending_and_asks_to_close(caller):
     body, close = bytes(13 << 20), {"Connection": "close"}
 
@@ -70,6 +71,7 @@ def test_an_early_refusal_reaches_a_caller_that_is_still_sending_and_asks_to_clo
         assert caller.request("POST", path, body, headers | close).status == status
 
 
+@pytest.mark.usefixtures("parser")
 def test_head_and_absolute_urls_work_on_one_connection(caller):
     requests = [
         ("HEAD", "/v1/subscribe", 200),
@@ -132,6 +134,7 @@ def test_a_message_is_one_line_for_readers_that_know_the_separators_of_unicode(c
     assert (first["metadata"], second["data"]) == ({text: text}, text)
 
 
+@pytest.mark.usefixtures("parser")
 def test_a_shutdown_sends_a_problem_and_breaks_the_subscription_off(memory, caplog):
     with ExitStack() as stack:
         with in_thread(memory.url) as url:

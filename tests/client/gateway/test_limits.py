@@ -11,6 +11,8 @@ from real_nodes.cluster import eventually
 from rewind import NewEvent
 from rewind.gateway import stores
 
+pytestmark = pytest.mark.usefixtures("parser")
+
 LIVEZ = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n"
 POST = b"POST /v1/append HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
 LARGE = NewEvent("T", b'"%b"' % (b"x" * 500_000))

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
 import pytest
+from gateways.random_requests import read_to_end
 from gateways.running import JSON, Caller, in_thread, new
 from real_nodes.cluster import eventually
 from real_nodes.keyed_cluster import KeyedCluster
@@ -16,14 +17,7 @@ from rewind.gateway.service import ServiceConnection, parse_service
 LIVEZ = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n"
 
 
-def read_to_end(connection: socket.socket) -> bytes:
-    received = b""
-    with suppress(ConnectionResetError):
-        while chunk := connection.recv(1 << 16):
-            received += chunk
-    return received
-
-
+@pytest.mark.usefixtures("parser")
 def test_more_than_a_hundred_headers_are_refused(caller):
     few, many = (caller.request("GET", "/livez", None, {f"x{n}": "" for n in range(count)}) for count in (98, 99))
 
@@ -31,6 +25,7 @@ def test_more_than_a_hundred_headers_are_refused(caller):
     assert "over 100 headers" in many.json["detail"]
 
 
+@pytest.mark.usefixtures("parser")
 def test_requests_that_pile_up_behind_a_response_are_dropped_and_a_few_are_served(make_caller):
     caller = make_caller(head_bytes=1000)
     body = json.dumps({"stream": "s", "any_version": True, "events": [new()]})

@@ -71,6 +71,7 @@ def test_subscribers_that_are_suspended_again_and_again_get_each_event_once(make
             assert places(each.events(60)) == sorted((event.stream, event.version) for event in store.read_all())
 
 
+@pytest.mark.usefixtures("parser")
 def test_the_longest_stalled_subscriber_is_dropped_if_messages_leave_no_room(make_caller, context, store, monkeypatch):
     monkeypatch.setattr(accounting, "DROP_S", 0)
     caller = make_caller(subscribers_bytes=2 * MB)
@@ -119,6 +120,7 @@ def test_a_subscriber_that_exceeds_the_limit_alone_is_told_the_option(make_calle
 
 @pytest.mark.parametrize("path", ["/v1/subscribe", "/v1/read-all"])
 @pytest.mark.parametrize("change", ["erase", "delete", "erase another"])
+@pytest.mark.usefixtures("parser")
 def test_an_event_that_is_erased_while_its_page_waits_is_not_sent(make_caller, context, store, path, change):
     store.append("s", [NewEvent("T", b"1"), large(400_000)])
     received = b""

@@ -148,14 +148,14 @@ class Connection(asyncio.Protocol):
         """Start the timeout for the first request."""
         self._transport = cast("asyncio.Transport", transport)
         self._joining = _JoiningTransport(self._transport)
+        self._http.connection_made(cast("asyncio.Transport", self._joining))
+        self._open_connections.add(self)
         # A TLS transport that was closed cannot be aborted or asked for its buffer, although its socket may live on.
         tls = getattr(transport, "_ssl_protocol", None)
         self._tcp: asyncio.Transport = getattr(tls, "_transport", self._transport)
         self._transport.set_write_buffer_limits(high=1, low=0)
         if option := getattr(socket, "TCP_NOTSENT_LOWAT", None):
             self._set_option(socket.IPPROTO_TCP, option, UNSENT_BYTES_MAX)
-        self._open_connections.add(self)
-        self._http.connection_made(cast("asyncio.Transport", self._joining))
         self._enter(_Phase.RECEIVING, self._limits.request_s)
 
     def data_received(self, data: bytes) -> None:

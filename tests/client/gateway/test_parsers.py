@@ -5,6 +5,7 @@ import re
 import socket
 import subprocess
 import sys
+from asyncio.selector_events import _SelectorSocketTransport
 
 import pytest
 from gateways.random_requests import answers, assert_same_answers, read_to_end
@@ -156,3 +157,13 @@ def test_responses_that_wait_for_a_slow_caller_are_complete_after_the_switch_to_
         connection.sendall(read % 1 + read % 0)
 
         assert read_to_end(connection).count(b"x" * 60_000) == 2
+
+
+@pytest.mark.usefixtures("parser")
+def test_a_small_response_is_one_write(caller, monkeypatch):
+    written, write = [], _SelectorSocketTransport.write
+    monkeypatch.setattr(_SelectorSocketTransport, "write", lambda self, data: (written.append(data), write(self, data)))
+
+    received = [caller.append("s").body, caller.get("/v1/read", stream="s").body]
+
+    assert [each.partition(b"\r\n\r\n")[2] for each in written if each] == received

@@ -134,3 +134,19 @@ def test_an_event_that_is_erased_while_its_page_waits_is_not_sent(make_caller, c
         received = response.readline()
 
     assert (b"secret" in received) == (change == "erase another")
+
+
+@pytest.mark.parametrize("base64", [False, True])
+def test_pages_that_are_read_again_arrive_whole_whatever_their_events_are(make_caller, store, base64):
+    for stream in ("plain", 'a "\\",\u2028"version":7 ü'):
+        tagged = NewEvent("T", '"\u2028"'.encode(), metadata={"a": [1.5]}, tags=["t"])
+        store.append(stream, [tagged, NewEvent("T", b"\xff"), large(70_000), large(1), NewEvent("T", b'{"a":1,"b":2}')])
+        store.erase(stream, [4])
+        store.erase_fields(stream, [5], ["a"])
+    fresh, stale = make_caller(), make_caller(copy_age_s=0)
+
+    events = fresh.get("/v1/read-all", base64=base64).json["events"]
+
+    assert stale.get("/v1/read-all", base64=base64).json["events"] == events
+    with stale.subscribe(base64=base64) as subscription:
+        assert subscription.events(14) == events

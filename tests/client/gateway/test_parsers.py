@@ -48,6 +48,7 @@ MALFORMED = {
     "no version": b"GET /livez\r\n\r\n",
     "the start of TLS": b"\x16\x03\x01",
 }
+UNFINISHED = ("an endless extension", "endless trailers", "endless headers", "the start of TLS")
 
 
 def statuses(received: bytes) -> list[int]:
@@ -98,7 +99,7 @@ def test_a_malformed_request_is_refused_after_the_one_before_it_and_ends_the_con
     with caller.connect() as connection:
         connection.sendall(LIVEZ + b"\r\n")
         received = connection.recv(1000)
-        connection.sendall(MALFORMED[name] + LAST * (name != "the start of TLS"))
+        connection.sendall(MALFORMED[name] + (b"" if name in UNFINISHED else LAST))
         while b"InvalidArgument" not in received:
             received += connection.recv(1000) or pytest.fail(received.decode())
         connection.shutdown(socket.SHUT_WR)

@@ -187,7 +187,7 @@ BUGS = {
     "a snapshot keeps the marks of siblings": (
         Splitter._reduce,
         """
-        - marks = [row for row in snapshot.marks if self._owner(row.context, row.name) == child]
+        - marks = [row for row in snapshot.marks if self.owner(row.context, row.name) == child]
         + marks = snapshot.marks
         """,
     ),

@@ -16,7 +16,11 @@ export const nodeHttp: Transport = (url, { headers, body, signal }) =>
     signal.throwIfAborted();
     const method = body === undefined ? "GET" : "POST";
     const request = (url.startsWith("https:") ? https : http).request(url, { method, headers });
-    const abort = () => request.destroy(signal.reason);
+    const abort = () => {
+      reject(signal.reason);
+      // Node would emit a reason on the socket, which has no listener once the response is whole, and end the process.
+      request.destroy();
+    };
     signal.addEventListener("abort", abort);
     let hasResponse = false;
     request.on("response", (response) => {

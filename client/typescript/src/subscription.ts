@@ -42,6 +42,7 @@ export async function* subscribe(gateways: Gateways, { signal, ...options }: Sub
         Object.assign(query, { after: checkpoint });
         if (page.events.length || page.caught_up) failures = 0;
         yield { ...page, checkpoint, events: options.bytes ? withBytes(page.events) : page.events };
+        if (signal?.aborted) return; // With Node's `fetch`, a further read hangs if the response has ended.
       }
     } catch (error) {
       if (signal?.aborted) return;

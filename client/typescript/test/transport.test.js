@@ -3,10 +3,13 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
-import { InvalidArgument, OutcomeUnknown, Unavailable } from "rewind-eventstore";
-import { connect, deferred, event, gateways, rejects, serve, store, unique } from "./support.js";
+import { setImmediate } from "node:timers/promises";
+import { AccessDenied, InvalidArgument, OutcomeUnknown, Unavailable } from "rewind-eventstore";
+import { all, connect, deferred, event, gateways, rejects, serve, store, unique } from "./support.js";
 
 const JSON_TYPE = { "content-type": "application/json" };
+const EVENT_STREAM = { "content-type": "text/event-stream" };
+const PAGE = 'data: {"events":[],"checkpoint":"c"}\n\n';
 
 test("only the default transport calls fetch", async (t) => {
   const { mock } = t.mock.method(globalThis, "fetch");
@@ -66,10 +69,35 @@ test("leaving a subscription closes its connection", async (t) => {
   const closed = deferred();
   const urls = await serve(t, (_, response) => {
     closed.resolve(once(response, "close"));
-    response.writeHead(200, { "content-type": "text/event-stream" }).write('data: {"events":[],"checkpoint":"c"}\n\n');
+    response.writeHead(200, EVENT_STREAM).write(PAGE);
   });
 
   for await (const _ of connect({ urls }).subscribe()) break;
 
   await closed.promise;
+});
+
+test("a subscription whose response ends with a problem throws that, and nothing else", async (t) => {
+  const problem = '{"code":"AccessDenied","status":403,"detail":"the user was removed"}';
+  const urls = await serve(t, (_, response) => {
+    response.writeHead(200, EVENT_STREAM).end(`${PAGE}event: problem\ndata: ${problem}\n\n`);
+  });
+
+  await rejects(all(connect({ urls }).subscribe()), AccessDenied);
+
+  await setImmediate(); // An error event without a listener would end the process by now.
+});
+
+test("an abort ends a subscription whose response has ended meanwhile", { timeout: 60_000 }, async (t) => {
+  const [stop, served] = [new AbortController(), deferred()];
+  const urls = await serve(t, (_, response) => {
+    response.writeHead(200, EVENT_STREAM).write(PAGE);
+    served.resolve(response);
+  });
+
+  for await (const _ of connect({ urls }).subscribe({ signal: stop.signal })) {
+    await once((await served.promise).end("\n"), "close");
+    await store.version(unique()); // The end arrives during this call.
+    stop.abort();
+  }
 });

@@ -72,6 +72,11 @@ class H11Protocol(h11_impl.H11Protocol):
         """The size of what was received of an incomplete head, or of pipelined requests."""
         return len(self.conn.trailing_data[0])
 
+    def data_received(self, data: bytes) -> None:
+        """Ignore what follows a request that closes the connection. A 400 for it would replace that one's answer."""
+        if self.conn.their_state is not h11.MUST_CLOSE:
+            super().data_received(data)
+
     def on_response_complete(self) -> None:
         """Go on with the next request."""
         super().on_response_complete()

@@ -22,9 +22,10 @@ USUAL_HEAD_BYTES_MAX = 8 * KIB  # An incomplete head is searched again for each 
 USUAL_INITIALS = b"GHP"
 USUAL_REQUEST_LINE = re.compile(rb'(?:GET|HEAD|POST) /[!"$-~]* HTTP/1\.1\r\n')  # httptools would cut the URL at a #.
 END_OF_HEAD = re.compile(rb"\n\r?\n")
-# httptools skips the body of a request that offers an upgrade, as those of Java's `HttpClient` do. The gateway takes no
-# such offer, so the header gets a name without a meaning.
-UPGRADE, IGNORED = re.compile(rb"\nupgrade:", re.IGNORECASE), b"\nignored:"
+# httptools skips the body of a request that offers an upgrade, as those of Java's `HttpClient` do, and it takes
+# `Proxy-Connection` for `Connection`. The gateway needs neither header, so they get a name without a meaning.
+MISLEADING_NAME, IGNORED = re.compile(rb"\n(?:upgrade|proxy-connection):", re.IGNORECASE), b"\nignored:"
+CHUNK_SIZE_LINE = re.compile(rb"([0-9A-Fa-f]+)(?:;[^\r\n]*|[ \t]*)\r\n")
 
 
 class HttptoolsProtocol(httptools_impl.HttpToolsProtocol):
@@ -54,7 +55,7 @@ class HttptoolsProtocol(httptools_impl.HttpToolsProtocol):
         self._on_malformed = on_malformed
         self._on_unusual = on_unusual
         self._unparsed = bytearray()
-        self._body_bytes_left = 0  # This is 0 for a body in chunks.
+        self._body_bytes_left = 0  # of a body with a length, or of the current chunk
         self._framing_bytes = 0  # of chunk sizes, their extensions and trailers, since the body's last data
 
     @property
@@ -67,7 +68,8 @@ class HttptoolsProtocol(httptools_impl.HttpToolsProtocol):
         self._unparsed += data
         while self._unparsed:
             if self.is_receiving_body:
-                self._parse_body()
+                if not self._parse_body():
+                    return
             elif self.cycle and not self.cycle.response_complete:  # type: ignore[truthy-bool] # It is None at first.
                 self.flow.pause_reading()
                 return
@@ -82,7 +84,7 @@ class HttptoolsProtocol(httptools_impl.HttpToolsProtocol):
         head, previous = self._unparsed[:size], self.cycle
         # httptools overlooks a value such as `close` or `chunked` if certain white space follows it.
         is_usual = USUAL_REQUEST_LINE.match(head) and b"\t" not in head and b" \r" not in head
-        is_parsed = is_usual and self._feed(UPGRADE.sub(IGNORED, head))
+        is_parsed = is_usual and self._feed(MISLEADING_NAME.sub(IGNORED, head))
         if self.cycle is previous:
             self._hand_over()
         elif is_parsed:
@@ -90,14 +92,28 @@ class HttptoolsProtocol(httptools_impl.HttpToolsProtocol):
         else:  # httptools checks the framing only after the application has been started.
             self._refuse_body()
 
-    def _parse_body(self) -> None:
-        """Parse the rest of a body that has a length. Chunks are parsed by lines, because they end with one."""
-        piece = self._unparsed[: self._body_bytes_left or self._unparsed.find(b"\n") + 1 or None]
-        del self._unparsed[: len(piece)]
-        self._framing_bytes += len(piece)
-        if not self._feed(piece) or self._framing_bytes > self._limits.head_bytes:
+    def _parse_body(self) -> bool:
+        """Parse data of the body, or one line of its chunks' framing. Return False if that line is incomplete."""
+        size = self._body_bytes_left or self._unparsed.find(b"\n") + 1
+        piece = self._unparsed[:size]
+        del self._unparsed[:size]
+        if self._body_bytes_left:
+            is_valid = self._feed(piece)
+        else:
+            self._framing_bytes += size
+            incomplete_bytes = 0 if size else len(self._unparsed)
+            is_valid = self._framing_bytes + incomplete_bytes <= self._limits.head_bytes and self._feed_line(piece)
+        if not is_valid:
             self._refuse_body()
+        return size > 0
+
+    def _feed_line(self, line: bytearray) -> bool:
+        # httptools does not tell a chunk's size, and refuses white space after it and in its extensions.
+        if found := CHUNK_SIZE_LINE.fullmatch(line):
+            self._body_bytes_left = int(found[1], 16)
+            return self._feed(b"%b\r\n" % found[1])
         self.headers.clear()  # These are trailers.
+        return self._feed(line)
 
     def _feed(self, data: bytes | bytearray) -> bool:
         try:
@@ -119,10 +135,13 @@ class HttptoolsProtocol(httptools_impl.HttpToolsProtocol):
     def on_headers_complete(self) -> None:
         """Start the application, if the headers are usual."""
         fields = dict(self.headers)
+        connection = fields.get(b"connection", b"close")
         if not (
             len(fields) == len(self.headers) <= self._limits.headers
             and b"host" in fields
             and fields.get(b"transfer-encoding", b"chunked") == b"chunked"
+            and fields.get(b"expect", b"100-continue").lower() == b"100-continue"
+            and (connection == b"close" or b"close" not in connection.lower())  # Older uvicorns know only this form.
         ):
             raise HttpParserError("unusual headers")
         self._body_bytes_left, self._framing_bytes = int(fields.get(b"content-length", 0)), 0
@@ -132,7 +151,7 @@ class HttptoolsProtocol(httptools_impl.HttpToolsProtocol):
 
     def on_body(self, body: bytes) -> None:
         """Pass data of the body to the application."""
-        self._body_bytes_left, self._framing_bytes = max(0, self._body_bytes_left - len(body)), 0
+        self._body_bytes_left, self._framing_bytes = self._body_bytes_left - len(body), 0
         super().on_body(body)
 
     def on_message_complete(self) -> None:

@@ -1,6 +1,7 @@
 """The two parsers of HTTP: httptools takes the usual requests, h11 the rest, and both give the same answers."""
 
 import json
+import os
 import re
 import socket
 import subprocess
@@ -122,6 +123,50 @@ def test_a_trailer_is_no_header(caller, trailer):
     request = POST + CHUNKED + b"\r\n" + CHUNKS + trailer + b"\r\n\r\n"
 
     assert statuses(answers(caller, [request * 2 + LAST])) == [200, 200, 200]
+
+
+@pytest.mark.usefixtures("parser")
+@pytest.mark.parametrize("after_size", [b" ", b"; a = b"])
+def test_white_space_after_a_chunk_s_size_is_ignored(caller, after_size):
+    request = POST + CHUNKED + b"\r\n" + CHUNKS.replace(b"\r\n", after_size + b"\r\n", 1) + b"\r\n"
+
+    assert statuses(answers(caller, [request + LAST])) == [200, 200]
+
+
+def test_a_chunk_of_many_lines_is_not_parsed_line_by_line(caller, monkeypatch):
+    pieces, on_body = [], connections.HttptoolsProtocol.on_body
+    monkeypatch.setattr(
+        connections.HttptoolsProtocol, "on_body", lambda self, body: (pieces.append(body), on_body(self, body))
+    )
+    body = BODY + b"\r\n" * 2000
+    request = POST + CHUNKED + b"\r\n%x\r\n%b\r\n0\r\n\r\n" % (len(body), body)
+
+    assert statuses(answers(caller, [request + LAST])) == [200, 200]
+    assert b"".join(pieces) == body
+    assert len(pieces) < 10
+
+
+@pytest.mark.usefixtures("parser")
+@pytest.mark.parametrize(
+    ("header", "expected"),
+    [
+        (b"Connection: Close", [200]),
+        (b"Connection: TE, close", [200]),
+        (b"Proxy-Connection: close", [200, 200]),
+        (b"Expect: other, 100-continue", [100, 200, 200]),
+    ],
+)
+def test_other_spellings_of_close_and_continue_mean_the_same_to_both_parsers(caller, header, expected):
+    assert statuses(answers(caller, [POST + header + b"\r\n" + LENGTH + b"\r\n" + BODY + LAST])) == expected
+
+
+@pytest.mark.usefixtures("parser")
+def test_bytes_after_a_request_that_closes_the_connection_do_not_cost_it_its_answer(caller):
+    with caller.subscribe({"Connection": "close"}) as subscription:
+        os.write(subscription.response.fileno(), b"\r\n")
+        caller.append("s")
+
+        assert len(subscription.events(1)) == 1
 
 
 @pytest.mark.parametrize("space", [b"\t", b" "])

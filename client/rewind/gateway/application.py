@@ -3,9 +3,9 @@
 import asyncio
 import re
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from http import HTTPStatus
 from importlib.resources import files
 from ipaddress import ip_address
@@ -17,10 +17,10 @@ from starlette.types import Message, Receive, Scope, Send
 
 from rewind.aio.store import AsyncStore
 from rewind.engine.clock import time_limit_s
-from rewind.errors import ContextNotFound, InvalidArgument, TooLarge, Unavailable
+from rewind.errors import ContextNotFound, TooLarge, Unavailable
 from rewind.gateway import encodings, metrics, subscribing
 from rewind.gateway.connections import LINGER_S, connection_of
-from rewind.gateway.limits import KIB, MIB, Limits, Quota
+from rewind.gateway.limits import MIB, Limits, Quota
 from rewind.gateway.pages import PIECE_BYTES, Page, PageSender
 from rewind.gateway.polls import polling
 from rewind.gateway.problems import ProblemError, problem_of
@@ -82,6 +82,8 @@ class Application:
         def send_and_count(message: Message) -> Awaitable[None]:
             if "status" in message:
                 self._metrics.observe(scope["path"], message["status"], time.monotonic() - began_s)
+                if scope["method"] != "HEAD":
+                    connection_of(scope).hold_head()
             return send(message)
 
         try:
@@ -96,12 +98,8 @@ class Application:
 
     def _handler(self, request: Request) -> Handler:
         scope = request.scope
-        # The HTTP parser checks this limit only for a head that arrives in pieces.
-        head_bytes = len(scope["raw_path"]) + len(scope["query_string"])
-        if head_bytes + sum(len(name) + len(value) for name, value in scope["headers"]) > self._limits.head_bytes:
-            raise InvalidArgument(f"the request's URL and headers are over {self._limits.head_bytes // KIB} KiB")
         if self._checks_host:
-            _check_host(request.headers.get("host", ""))
+            _check_host(_header(request, b"host"))
         if scope["path"] not in self._handlers:
             detail = f"there is no route {shown(scope['path'])}; /openapi.json lists them"
             raise ProblemError(HTTPStatus.NOT_FOUND, "BadRequest", detail)
@@ -125,7 +123,7 @@ class Application:
         if key := self._key(request):
             # Any user may see them, as any may see the cluster's status. A scrape counts as a use of the key, because
             # its connections could not be opened again during an outage.
-            with (await self._stores.caller(key)).in_use():
+            with await self._stores.caller(key):
                 pass
         body = "".join(self._metrics.lines()).encode()
         headers = ((b"content-type", metrics.CONTENT_TYPE), (b"content-length", b"%d" % len(body)))
@@ -135,17 +133,19 @@ class Application:
     async def _call(self, route: Route, request: Request, send: Send) -> None:
         # The nodes accept the key before anything is parsed, so that a stranger cannot use up the quotas.
         caller = await self._stores.caller(self._key(request))
-        with caller.in_use(), self._requests.share() as count, self._bodies.share() as take:
+        with caller, self._requests.share() as count, self._bodies.share() as take:
             count(1)
             query = Query(request.scope["query_string"], ("context", *route.parameters))
             body = await self._body(request, take) if route.method == "POST" else bytearray()
             answer = await self._in_context(caller, query, partial(self._answer, route, request, query, body))
             body = bytearray()  # Free the body along with its quota, because sending the response may take long.
-        if isinstance(answer, Page):
-            with caller.in_use():
-                await self._send_page(request, send, answer)
-        else:
+        if not isinstance(answer, Page):
             await self._send_json(send, answer)
+        elif self._sender.is_one_write(answer, connection_of(request.scope)):
+            await self._send_json(send, answer.body)
+        else:
+            with caller:
+                await self._send_page(request, send, answer)
 
     async def _answer(
         self, route: Route, request: Request, query: Query, body: bytearray, store: AsyncStore
@@ -161,14 +161,14 @@ class Application:
 
     async def _subscribe(self, request: Request, send: Send) -> None:
         caller = await self._stores.caller(self._key(request))
-        with caller.in_use(), self._requests.share() as count:
+        with caller, self._requests.share() as count:
             count(1)
             query = Query(request.scope["query_string"], ("context", *subscribing.PARAMETERS))
             await self._in_context(caller, query, lambda store: self._subscribers.serve(store, query, request, send))
 
     async def _poll(self, request: Request, send: Send) -> None:
         caller = await self._stores.caller(self._key(request))
-        with caller.in_use(), self._requests.share() as count, self._bodies.share() as take:
+        with caller, self._requests.share() as count, self._bodies.share() as take:
             count(1)
             query = Query(request.scope["query_string"], ("context", *polling.PARAMETERS))
             poll = polling.Poll(caller, query, self._target.context, await self._body(request, take))
@@ -194,7 +194,7 @@ class Application:
         """Return the caller's secret key, or "" if the gateway has no credentials and so takes no keys."""
         if self._target.credentials is None:
             return ""
-        scheme, _, key = request.headers.get("authorization", "").partition(" ")
+        scheme, _, key = _header(request, b"authorization").partition(" ")
         key = key.strip().lower()
         if scheme.lower() != "bearer" or not is_key(key):
             detail = "send the header Authorization: Bearer KEY, with the secret-key of a file from `rewind user add`"
@@ -205,26 +205,32 @@ class Application:
     async def _body(self, request: Request, take: Callable[[int], None]) -> bytearray:
         # Requiring JSON prevents cross-site request forgery: a browser lets any web page post forms and plain text to
         # any address, but JSON only after a CORS preflight, which the gateway never grants.
-        content_type, encoding = (request.headers.get(name, "") for name in ("content-type", "content-encoding"))
+        content_type, encoding = _header(request, b"content-type"), _header(request, b"content-encoding")
         if content_type.partition(";")[0].strip().lower() != JSON:
             detail = f"send the body with the header Content-Type: {JSON}"
             raise ProblemError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "BadRequest", detail)
-        self._check_size("the body", int(request.headers.get("content-length", 0)))
-        encodings.check_content_encoding(encoding)
-        body = await self._collect(request.stream(), take, "the body")
+        self._check_size("the body", int(_header(request, b"content-length") or 0))
+        if encoding:
+            encodings.check_content_encoding(encoding)
+        body, has_more = bytearray(), True
+        while has_more:
+            message = await request.receive()
+            if message["type"] == "http.disconnect":
+                raise ClientDisconnect
+            self._extend("the body", body, message["body"], take)
+            has_more = message["more_body"]
         if encodings.is_gzip(body, encoding):
-            body = await self._collect(encodings.decompress(body), take, "the decompressed body")
+            compressed, body = body, bytearray()
+            async for piece in encodings.decompress(compressed):
+                self._extend("the decompressed body", body, piece, take)
         text = encodings.as_utf8(body, content_type)
         take(max(0, len(text) - len(body)))
         return text
 
-    async def _collect(self, chunks: AsyncIterator[bytes], take: Callable[[int], None], name: str) -> bytearray:
-        body = bytearray()
-        async for chunk in chunks:
-            self._check_size(name, len(body) + len(chunk))
-            take(len(chunk))
-            body += chunk
-        return body
+    def _extend(self, name: str, body: bytearray, piece: bytes, take: Callable[[int], None]) -> None:
+        self._check_size(name, len(body) + len(piece))
+        take(len(piece))
+        body += piece
 
     def _check_size(self, name: str, body_bytes: int) -> None:
         if body_bytes > self._limits.body_bytes:
@@ -255,6 +261,14 @@ class Application:
                 return False
             await send({"type": "http.response.body"})
             return True
+
+
+def _header(request: Request, name: bytes) -> str:
+    """Return the first value of a header, or "". Starlette's `headers` take several times as long."""
+    for each, value in request.scope["headers"]:
+        if each == name:
+            return str(value, "latin-1")
+    return ""
 
 
 def _counted_bytes(body: bytes) -> int:
@@ -288,6 +302,7 @@ async def _refuse(request: Request, send: Send, problem: ProblemError) -> None:
     await send({"type": "http.response.body"})
 
 
+@lru_cache(16)
 def _check_host(header: str) -> None:
     """Refuse a name other than localhost, because a web page could reach the gateway by DNS rebinding."""
     try:

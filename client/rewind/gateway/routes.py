@@ -1,11 +1,12 @@
 """The routes that answer with one JSON document. Each is one call of the client, with its meaning and its errors."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from typing import cast
 
-from rewind.aio.readers import AsyncContextReader
+from rewind.aio.readers import AsyncContextReader, AsyncEventReader
 from rewind.aio.store import AsyncStore
 from rewind.arguments import Consistency
 from rewind.core.feed import Now
@@ -31,6 +32,8 @@ from rewind_cluster.names import shown
 
 PAGE_EVENTS_DEFAULT = 1000
 PAGE_EVENTS_MAX = 4096
+
+_Reader = AsyncEventReader | AsyncContextReader
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +123,7 @@ class _ReadPage(Page):
         self._size_max = limits.page_bytes
         self._seconds = limits.page_s
 
-    async def fill(self, reader: AsyncIterator[Event], has_advanced: Callable[[], bool] = bool) -> bool:
+    async def fill(self, reader: _Reader, has_advanced: Callable[[], bool] = bool) -> bool:
         """Take events from a reader, and return whether there may be a next page.
 
         The page also ends when its time is up, but only if it has events or `has_advanced` says that the reader has
@@ -134,12 +137,28 @@ class _ReadPage(Page):
             if self.size or has_advanced():
                 return True
 
-    async def _take(self, reader: AsyncIterator[Event]) -> bool:
-        async for event in reader:
-            self.add(event)
-            if self.size >= self._size_max or len(self.fingerprints) == self.limit:
+    async def _take(self, reader: _Reader) -> bool:
+        async for first in reader:
+            if self._take_at_hand(first, reader):
                 return True
         return False
+
+    def _take_at_hand(self, first: Event, reader: _Reader) -> bool:
+        events = chain((first,), reader._at_hand())  # noqa: SLF001 - It is no part of the public API.
+        return self.extend(self._unsent(events), self.limit, self._size_max)
+
+    def _unsent(self, events: Iterable[Event]) -> Iterable[Event]:
+        return events
+
+
+class _StreamPage(_ReadPage):
+    """A page of a stream."""
+
+    async def fill_from_stream(self, reader: AsyncEventReader) -> bool:
+        """Do what `fill` does, but set no timer if the first chunk has the whole page, as it usually does."""
+        if (first := await anext(reader, None)) is None:
+            return False
+        return self._take_at_hand(first, reader) or (not reader._has_ended and await self.fill(reader))  # noqa: SLF001
 
 
 class _ContextPage(_ReadPage):
@@ -179,12 +198,13 @@ class _ReverseContextPage(_ContextPage):
     def next_page(self) -> dict[str, str]:
         return {"before": "-".join(map(str, (self._timestamp, *self._partitions)))}
 
-    def add(self, event: Event, fields: bytes = b"") -> None:
-        if event.timestamp != self._timestamp:
-            self._timestamp, self._partitions = event.timestamp, []
-        if event.partition not in self._partitions:
-            self._partitions.append(event.partition)
-            super().add(event, fields)
+    def _unsent(self, events: Iterable[Event]) -> Iterable[Event]:
+        for event in events:
+            if event.timestamp != self._timestamp:
+                self._timestamp, self._partitions = event.timestamp, []
+            if event.partition not in self._partitions:
+                self._partitions.append(event.partition)
+                yield event
 
 
 class _Reads:
@@ -196,9 +216,9 @@ class _Reads:
         self._context_slots = Slots(limits.context_reads, timeout_s, "reads of contexts")
 
     async def read(self, store: AsyncStore, query: Query, _: bytearray) -> Page:
-        page = _ReadPage(store, query, self._limits)
+        page = _StreamPage(store, query, self._limits)
         after, before = parse_version("after", query.text("after", "0")), query.number("before", 0, lowest=1)
-        async with self._stream_slots.slot():
+        async with self._stream_slots:
             reader = store.read(
                 query.text("stream"),
                 after=after,
@@ -208,7 +228,7 @@ class _Reads:
                 consistency=_consistency(query),
                 at_least=query.optional("at_least"),
             )
-            more = await page.fill(reader)
+            more = await page.fill_from_stream(reader)
         final_version = (after or 0) + 1 if page.reverse else before - 1
         return page.finish(more=more and page.last_version != final_version, token=reader.token)
 
@@ -217,7 +237,7 @@ class _Reads:
         page, after, event_filter = kind(store, query, self._limits), query.after(), query.event_filter()
         if isinstance(after, Now):
             raise InvalidArgument("after=now is for /v1/subscribe; a read from now on would be empty")
-        async with self._context_slots.slot():
+        async with self._context_slots:
             reader = store.read_all(
                 after=after,
                 until=page.until,

@@ -71,6 +71,7 @@ def test_subscribers_that_are_suspended_again_and_again_get_each_event_once(make
             assert places(each.events(60)) == sorted((event.stream, event.version) for event in store.read_all())
 
 
+@pytest.mark.usefixtures("parser")
 def test_the_longest_stalled_subscriber_is_dropped_if_messages_leave_no_room(make_caller, context, store, monkeypatch):
     monkeypatch.setattr(accounting, "DROP_S", 0)
     caller = make_caller(subscribers_bytes=2 * MB)
@@ -119,6 +120,7 @@ def test_a_subscriber_that_exceeds_the_limit_alone_is_told_the_option(make_calle
 
 @pytest.mark.parametrize("path", ["/v1/subscribe", "/v1/read-all"])
 @pytest.mark.parametrize("change", ["erase", "delete", "erase another"])
+@pytest.mark.usefixtures("parser")
 def test_an_event_that_is_erased_while_its_page_waits_is_not_sent(make_caller, context, store, path, change):
     store.append("s", [NewEvent("T", b"1"), large(400_000)])
     received = b""
@@ -132,3 +134,19 @@ def test_an_event_that_is_erased_while_its_page_waits_is_not_sent(make_caller, c
         received = response.readline()
 
     assert (b"secret" in received) == (change == "erase another")
+
+
+@pytest.mark.parametrize("base64", [False, True])
+def test_pages_that_are_read_again_arrive_whole_whatever_their_events_are(make_caller, store, base64):
+    for stream in ("plain", 'a "\\",\u2028"version":7 ü'):
+        tagged = NewEvent("T", '"\u2028"'.encode(), metadata={"a": [1.5]}, tags=["t"])
+        store.append(stream, [tagged, NewEvent("T", b"\xff"), large(70_000), large(1), NewEvent("T", b'{"a":1,"b":2}')])
+        store.erase(stream, [4])
+        store.erase_fields(stream, [5], ["a"])
+    fresh, stale = make_caller(), make_caller(copy_age_s=0)
+
+    events = fresh.get("/v1/read-all", base64=base64).json["events"]
+
+    assert stale.get("/v1/read-all", base64=base64).json["events"] == events
+    with stale.subscribe(base64=base64) as subscription:
+        assert subscription.events(14) == events

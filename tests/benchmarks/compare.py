@@ -18,7 +18,7 @@ from stores.comparison_tables import OURS, Results, draw, tables_of
 from stores.nats_servers import NatsServers, SyncingNatsServers
 from stores.postgresql_servers import PostgresqlServers
 from stores.redis_servers import RedisServers
-from stores.rewind_servers import BaselineServers, RewindServers, ThreePartitionServers
+from stores.rewind_servers import BaselineServers, RewindServers, SixteenPartitionServers
 from stores.system import Servers
 from stores.umadb_servers import UmadbServers
 from tables import OUTPUT, conditions, markdown, publish
@@ -32,7 +32,7 @@ STORES: dict[str, type[Servers]] = {
     made.name: made
     for made in (
         RewindServers,
-        ThreePartitionServers,
+        SixteenPartitionServers,
         SyncingNatsServers,
         NatsServers,
         UmadbServers,

@@ -33,7 +33,7 @@ from workloads import (
 from stores.system import Facts
 
 OURS = "rewind"
-OUR_STORES = (OURS, "rewind-3", "baseline")
+OUR_STORES = (OURS, "rewind-16", "baseline")
 CLOSEST = ("nats-always", "postgresql")  # Their acknowledgements mean what Rewind's do.
 OUR_WORKLOADS = (APP_COMMAND, FOLLOWED_COMMAND, SUBSCRIBED, FIVE_GROUPS, FAILOVER)  # No other store runs these.
 OUR_COLOUR, OTHER_COLOUR = "#c8553d", "#9aa5b1"

@@ -86,12 +86,12 @@ class RewindServers(Servers):
             self._cluster.stop()
 
 
-class ThreePartitionServers(RewindServers):
-    """The same cluster with one partition for each node."""
+class SixteenPartitionServers(RewindServers):
+    """The same cluster with partitions for many more nodes, as clusters had by default before 0.9.0."""
 
-    name = "rewind-3"
-    partitions = NODES
-    facts = replace(RewindServers.facts, title="Rewind, 3 partitions", settings="as Rewind, with `--partitions 3`")
+    name = "rewind-16"
+    partitions = 16
+    facts = replace(RewindServers.facts, title="Rewind, 16 partitions", settings="as Rewind, with `--partitions 16`")
 
 
 class BaselineServers(RewindServers):

@@ -7,6 +7,7 @@
     ├── ChangeRefusedError     a membership change must wait for an earlier change or commit
     ├── ProtocolError          a frame that does not follow the protocol: the peer's mistake
     └── DamagedError           stored bytes that fail their checksum or contradict each other
+        ├── ShortLogError      a log lacks entries that it has acknowledged
         └── ConflictError      a leader's log contradicts entries that Raft never replaces
 
 Our own bugs are `assert`s, never one of these.
@@ -45,6 +46,14 @@ class DamagedError(ClusterError):
 
 class MismatchError(DamagedError):
     """An intact entry does not continue the applied state, such as its positions or a stream's versions."""
+
+
+class ShortLogError(DamagedError):
+    """A log ends before the committed entry `index`, although its leader has an acknowledgement of that."""
+
+    def __init__(self, index: int, last_index: int) -> None:
+        super().__init__(f"entry {index} was acknowledged, yet the log ends at {last_index}")
+        self.index = index
 
 
 class ConflictError(DamagedError):

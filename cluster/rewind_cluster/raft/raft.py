@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import Any, TypeAlias
 
 from rewind_cluster.entry import Entry, EntryKind, build_entry
-from rewind_cluster.errors import ChangeRefusedError, DamagedError, NotLeaderError
+from rewind_cluster.errors import ChangeRefusedError, DamagedError, NotLeaderError, ShortLogError
 from rewind_cluster.raft.acceptance import accept
 from rewind_cluster.raft.election_timer import Pick
 from rewind_cluster.raft.elections import Elector, Role
@@ -355,7 +355,7 @@ class Raft(Elector):
         if not self._follow(sender, heartbeat.term):
             return
         if heartbeat.commit > self.log.last_index:
-            raise DamagedError(f"entry {heartbeat.commit} was acknowledged, yet the log ends at {self.log.last_index}")
+            raise ShortLogError(heartbeat.commit, self.log.last_index)
         self._learn_heartbeat(heartbeat)
         if heartbeat.round:
             self._answer_heartbeat(sender, heartbeat.round)

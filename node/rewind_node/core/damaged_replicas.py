@@ -20,13 +20,12 @@ from rewind_cluster.errors import ProtocolError
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.peer_messages import EntriesAre, FetchEntries
 from rewind_node.partition.applied.applying import apply_to_map
-from rewind_node.partition.repair import FETCH_ENTRIES, Repair, RepairPhase
+from rewind_node.partition.repair import FETCH_ENTRIES, FETCH_REPEAT_US, Repair, RepairPhase
 from rewind_node.partition.replica import APPLY_BYTES_MAX, Replica
 from rewind_node.state import State
 from rewind_node.state.commit_indexes import StoredCommit
 from rewind_node.state.in_sync import FRESH_US
 
-FETCH_REPEAT_US = 500_000
 REPAIRS_MAX = 5  # after this many repairs without `SERVED_US` of service between, another would fail too
 SERVED_US = 3600 * 1_000_000  # a repair counts as successful after this long in service
 STOPPED = "it is stopped, because a data directory has gone back in time"
@@ -54,7 +53,14 @@ class DamagedReplicas:
         self._rebuilding: dict[Replica, int] = {}  # each with the last index of its log when it was repaired
 
     def start_repair(
-        self, partition: int, reason: str, *, committed: int = 0, conflict: int = 0, suspect_gap: int = 0
+        self,
+        partition: int,
+        reason: str,
+        *,
+        committed: int = 0,
+        conflict: int = 0,
+        acknowledged: int = 0,
+        suspect_gap: int = 0,
     ) -> None:
         """Start to repair a replica that is already out of service, unless it must stop. `Repair` has the arguments.
 
@@ -70,13 +76,20 @@ class DamagedReplicas:
         if reason == history.reason or history.repairs >= REPAIRS_MAX:
             conflict = conflict or suspect_gap
         history.reason = reason
-        repair = Repair(state.store, partition, reason, fork_index, committed=committed, conflict=conflict)
-        state.repairs[partition] = repair
+        repair = state.repairs[partition] = Repair(
+            state.store,
+            partition,
+            reason,
+            fork_index,
+            committed=committed,
+            conflict=conflict,
+            acknowledged=acknowledged,
+        )
         stored = state.commit_indexes.of(partition, repair.replica)
+        repair.committed = max(repair.committed, stored.index)
         if self.must_stop(partition, repair.replica):
             repair.stop(stored.diverged)
             return
-        repair.committed = max(repair.committed, stored.index)
         state.commit_indexes.advance([StoredCommit(partition, repair.replica, repair.committed)])
         history.repairs += 1
         if history.repairs > REPAIRS_MAX and not repair.unrepairable and not repair.conflict:
@@ -99,7 +112,8 @@ class DamagedReplicas:
         for replica in self._state.replicas.values():
             replica.quarantine(STOPPED)
 
-    def _mark_diverged(self, repair: Repair) -> None:
+    def mark_diverged(self, repair: Repair) -> None:
+        """Store that a stopped replica has diverged."""
         state, partition = self._state, repair.partition
         state.commit_indexes.advance([StoredCommit(partition, repair.replica, repair.committed, repair.diverged)])
         state.store.commit()
@@ -132,7 +146,7 @@ class DamagedReplicas:
             if repair.phase is RepairPhase.DONE:
                 self._finish_repair(repair.partition, repair)
             elif repair.diverged:
-                self._mark_diverged(repair)
+                self.mark_diverged(repair)
             elif repair.wanted is not None:
                 self._fetch_entries(repair, repair.wanted)
         return self._rebuild(wait=wait) or repair is not None
@@ -179,7 +193,7 @@ class DamagedReplicas:
             wanted = repair.wanted
             repair.received(message.first, frames, message.compacted, verified=message.verified)
             if repair.diverged:
-                self._mark_diverged(repair)
+                self.mark_diverged(repair)
             if repair.wanted != wanted:
                 self._fetched_us.pop(message.partition, None)  # The next corrupt entry is requested at once.
         elif self._follows_map(repair) and message.verified:

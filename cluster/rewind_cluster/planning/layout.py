@@ -39,6 +39,7 @@ class Situation:
     # The nodes that are not connected now, or whose feature level differs from the map's.
     unconfirmed: Collection[str] = ()
     broken_links: Collection[tuple[str, str]] = ()  # Pairs of other nodes that respond, but cannot reach each other.
+    outdated: Collection[str] = ()  # The nodes whose data directories had gone back in time, by their last reports.
 
 
 class Layout:
@@ -174,10 +175,17 @@ class Layout:
         """Return how many of a partition's nodes are responsive."""
         return sum(node not in self.situation.unresponsive_us for node in self.placements[partition])
 
+    def receives(self, node: str, partition: int) -> bool:
+        """Return whether a node's state allows a new replica. A drained one gets only those of its former self."""
+        if self.states[node] is not NodeState.DRAINED:
+            return self.states[node] is NodeState.ACTIVE
+        name = self.nodes[node].name
+        return any(self.successors[old] == node and self.nodes[old].name == name for old in self.placements[partition])
+
     def can_accept(self, node: str, partition: int) -> bool:
         """Return whether a node may be given a replica of a partition, now or when it is less busy."""
         return (
-            self.states[node] is NodeState.ACTIVE
+            self.receives(node, partition)
             and self.is_responsive(node)
             and partition not in self.hosted[node]
             and node not in self.situation.full

@@ -113,7 +113,7 @@ def _replacement_obstacle(layout: Layout, partition: int, node: str) -> str:
     eligible = [
         other
         for other in others
-        if layout.states[other] is NodeState.ACTIVE and partition not in layout.hosted[other] and other != node
+        if layout.receives(other, partition) and partition not in layout.hosted[other] and other != node
     ]
     up = [other for other in eligible if layout.is_responsive(other)]
     if not eligible:

@@ -72,7 +72,10 @@ class _Planner:
                     and layout.states[new] is NodeState.ACTIVE
                     and layout.is_responsive(new)
                 ):
-                    return [StateChange(old, NodeState.LEAVING, new)]
+                    # An outdated node replaces itself without an operator, so that must not end its maintenance.
+                    stays_drained = layout.states[old] is NodeState.DRAINED and old in layout.situation.outdated
+                    drain = [StateChange(new, NodeState.DRAINED)] if stays_drained else []
+                    return [StateChange(old, NodeState.LEAVING, new), *drain]
         return []
 
     def _remove_duplicate_names(self) -> list[Change]:

@@ -16,6 +16,7 @@ from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.peer_messages import ReplicaReport
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_node.formation.peer_discovery import unlogged_nodes
+from rewind_node.formation.revert_detection import OUTDATED
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.placement.reconfiguration import take_step
 from rewind_node.placement.replica_progress import CAUGHT_UP_LAG_MAX, complete_replicas, may_change, ready_replicas
@@ -169,6 +170,7 @@ def current_situation(state: State) -> Situation:
         copy_rate=state.transfer_rate.bytes_per_s,
         unconfirmed=[node for node in others if running.get(node) != state.cluster_map.nodes[node].level],
         broken_links=_disconnected_pairs(state),
+        outdated=[node for node, report in state.peers.reports.items() if report.status.state == OUTDATED],
     )
 
 

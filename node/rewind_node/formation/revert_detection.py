@@ -9,7 +9,8 @@ that lacks acknowledged events. Only its *witnesses* can know that; see `rewind_
   Otherwise two reverted nodes could elect each other just before the third connects.
 - An outdated node marks its directory, and stops all its replicas. It stays up, so that the status can say why. One at
   another address than the witnessed one is a copy, and exits.
-- It discards its data and joins as a new node once every partition has had a majority in sync without it for a while.
+- It discards its data and joins as a new node once every partition has had a majority in sync without it for a while,
+  and its leader has all that is committed here; see `outdated_logs`.
 - It waits for an operator instead if it has *taken part* since it went back, because no witness was reachable. Events
   may be lost then. Its welcome says so to the witness, which keeps its whole logs, even the entries that it does not
   know to be committed.
@@ -29,6 +30,8 @@ from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.protocol.peer_messages import PeerHello, PeerStatus, PeerWelcome, WitnessedCount
 from rewind_cluster.raft.options import FOREVER_US, US_PER_MS
 from rewind_cluster.raft.quorum import majority
+from rewind_cluster.util.formatting import shown_time
+from rewind_node.formation.outdated_logs import Leaders, OutdatedLogs
 from rewind_node.formation.peer_discovery import members_at
 from rewind_node.state import State
 from rewind_node.state.commit_indexes import StoredCommit
@@ -38,6 +41,13 @@ from rewind_node.state.write_counts import Outdated
 # A member that has accepted the connection is waited for so many election timeouts, because it may be slow or distant.
 HANDSHAKE_TIMEOUTS = 5
 OUTDATED = "outdated"  # the state in an outdated node's reports
+SEE_RUNBOOK = 'keep all disks, and see "A machine was put back to a snapshot" in the runbook'
+
+
+def runbook_advice(mark: Outdated) -> str:
+    """Return where an operator reads on, with the values that the commands there need."""
+    time = shown_time(mark.snapshot_us) if mark.snapshot_us else "TIME"
+    return f"{SEE_RUNBOOK}, with --cluster {mark.cluster_id} --snapshot-time {time}"
 
 
 class RevertDetector:
@@ -47,12 +57,17 @@ class RevertDetector:
     """
 
     def __init__(
-        self, state: State, stop_replicas: Callable[[], None], exit_as_copy: Callable[[str], NoReturn]
+        self,
+        state: State,
+        outdated_logs: OutdatedLogs,
+        stop_replicas: Callable[[], None],
+        exit_as_copy: Callable[[str], NoReturn],
     ) -> None:
         self.awaits_witnesses = False  # Raft messages are held back meanwhile.
         self.may_discard = False  # Whoever runs the node may now start it again with an empty directory.
         self._state = state
         self._counts = state.write_counts
+        self._outdated_logs = outdated_logs
         self._stop_replicas = stop_replicas
         self._exit_as_copy = exit_as_copy
         self._timeout_us = state.options.election_timeout_ms * US_PER_MS
@@ -66,7 +81,7 @@ class RevertDetector:
         self.begin_run()
 
     def loaded(self) -> None:
-        """Begin to wait for the witnesses, after a start has loaded the replicas."""
+        """Begin to wait for the witnesses, once the replicas are loaded or created."""
         self._logs = self._current_logs()
         self.awaits_witnesses = bool(self._unanswered())
 
@@ -188,42 +203,56 @@ class RevertDetector:
         has_taken_part = (
             history.newest.time_us > row.writes.time_us
             or (is_first_contact and has_written)
-            or len(state.cluster_map.nodes) == 1  # It has needed nobody's vote, and has not counted.
+            or state.cluster_map.nodes.keys() == {state.me.id}  # It has needed nobody's vote, and has not counted.
         )
         state.log.error("the data directory has gone back in time", witness=witness.name, has_taken_part=has_taken_part)
+        mark = Outdated(state.cluster_id, witness.name, has_taken_part, history.time_before(row.writes))
         if is_first_contact and row.peer_address != state.me.peer_address:
             self._exit_as_copy(
                 f"the data directory is an outdated copy: {witness.name!r} has seen later writes of this node at "
-                f"{row.peer_address}; to move a node, stop it, copy its directory then, and start only the copy; "
-                "otherwise start with an empty directory, or if most nodes are outdated, see rewind-node recover"
+                f"{row.peer_address}; {runbook_advice(mark)}"
             )
-        mark = Outdated(state.cluster_id, witness.name, has_taken_part, history.time_before(row.writes))
         self._counts.mark_outdated(mark)
         state.store.commit()
         self._stop_replicas()
 
     def _decide_discard(self, mark: Outdated) -> None:
         """Allow the discard once the others have done without this node for longer than a stale report could claim."""
-        state = self._state
+        state, leaders = self._state, self._leaders()
+        are_confirmed = self._outdated_logs.compare(leaders)
         is_wanted = state.cluster_map.state(state.me.id) is not NodeState.LEAVING and not state.draining
-        is_possible = state.cluster_map.level >= feature_levels.PLACES and not state.discard_failure
-        is_needed = mark.has_taken_part or any(repair.diverged for repair in state.repairs.values())
-        if is_needed or not is_wanted or not is_possible or not self._is_covered():
-            self._covered_since_us = FOREVER_US
-        else:
+        is_empty = not state.repairs  # It has no replica of partition 0 either, so its map stays as at the bootstrap.
+        is_possible = (is_empty or state.cluster_map.level >= feature_levels.PLACES) and not state.discard_failure
+        if is_empty or self._is_covered(leaders):
             self._covered_since_us = min(self._covered_since_us, state.now_us)
-        self.may_discard = state.now_us - self._covered_since_us >= FRESH_US + 2 * self._timeout_us
+        else:
+            self._covered_since_us = FOREVER_US
+        is_dispensable = state.now_us - self._covered_since_us >= FRESH_US + 2 * self._timeout_us
+        if is_dispensable:
+            self._outdated_logs.mark_longer(leaders)
+        self.may_discard = is_dispensable and are_confirmed and is_wanted and is_possible and not mark.has_taken_part
 
-    def _is_covered(self) -> bool:
+    def _leaders(self) -> Leaders:
+        """Return the leaders that have reported lately. Of two in one partition, that of the higher term counts."""
+        peers = self._state.peers
+        found = [
+            (link, row)
+            for node, report in peers.current_reports(self._state.now_us, FRESH_US).items()
+            if (link := peers.link_to(node)) is not None
+            for row in report.status.replicas
+            if row.role == "leader"
+        ]
+        return {row.partition: (link, row) for link, row in sorted(found, key=lambda each: each[1].term)}
+
+    def _is_covered(self, leaders: Leaders) -> bool:
         """Return whether each partition has a leader that reports a majority of other voters as in sync."""
         state = self._state
         reports = state.peers.current_reports(state.now_us, FRESH_US)
         sound = {node for node, report in reports.items() if report.status.state != OUTDATED}
         covered = {
-            row.partition
-            for report in reports.values()
-            for row in report.status.replicas
-            if row.role == "leader" and row.voters and not row.changing
+            partition
+            for partition, (_, row) in leaders.items()
+            if row.voters and not row.changing
             if len(sound.intersection(row.voters, row.in_sync or ())) >= majority(len(row.voters))
         }
         return covered.issuperset([CONTROL, *state.cluster_map.partitions])

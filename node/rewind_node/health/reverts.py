@@ -1,6 +1,7 @@
 """The status lines of a node whose directory is outdated, or whose replicas have diverged from their leaders."""
 
-from rewind_cluster.util.formatting import listed, shown_time
+from rewind_cluster.util.formatting import listed
+from rewind_node.formation.revert_detection import SEE_RUNBOOK, runbook_advice
 from rewind_node.state import State
 from rewind_node.state.write_counts import Outdated
 
@@ -16,20 +17,15 @@ def revert_reasons(state: State) -> list[str]:
 
 def _outdated_line(state: State, mark: Outdated) -> str:
     fact = f"its data directory has gone back in time, as {mark.witness} has seen"
-    time = shown_time(mark.snapshot_us) if mark.snapshot_us else "TIME"
-    recover = f"rewind-node recover --cluster {state.cluster_id} --snapshot-time {time}"
     if mark.has_taken_part:
-        return (
-            f"{fact}, and it has taken part since, so acknowledged events may be lost: copy all data directories, and "
-            f"then empty this one, or if that leaves no majority, stop all nodes and run on each: {recover}"
-        )
+        return f"{fact}, and it has taken part since, so acknowledged events may be lost: {runbook_advice(mark)}"
     if any(repair.diverged for repair in state.repairs.values()):
         return f"{fact}; it keeps its data, because a log has diverged"
     if state.discard_failure:
-        return f"{fact}; no event is lost, but {state.discard_failure}: stop it, and start it with an empty directory"
+        return f'{fact}; it cannot rejoin, as {state.discard_failure}: see "A node has lost its data" in the runbook'
     return (
-        f"{fact}; it has not taken part since, and rejoins with an empty directory once all partitions have a majority "
-        f"without it; if one has none while all nodes are up, keep all disks, stop all nodes and run on each: {recover}"
+        f"{fact}; it keeps its data until every partition has a majority without it, whose leader has all its events, "
+        f"and then rejoins; if this lasts while all nodes are up, {runbook_advice(mark)}"
     )
 
 
@@ -39,5 +35,5 @@ def _diverged_line(diverged: list[tuple[int, int]]) -> str:
         places.append(f"{more} more")
     return (
         f"its log has diverged from the leader's in {listed(places)}, because some node has gone back in time: "
-        "acknowledged events may exist only here; copy its data directory, then empty it or use rewind-node recover"
+        f"acknowledged events may exist only here; {SEE_RUNBOOK}"
     )

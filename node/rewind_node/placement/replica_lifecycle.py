@@ -153,6 +153,10 @@ class ReplicaDeletion:
 
     def poll(self) -> None:
         """Find the replicas that are no longer needed, and schedule their deletion."""
+        if self._state.write_counts.outdated is not None:  # It compares every log before it deletes any.
+            for partition in sorted(self._intact):
+                self._cancel(partition)
+                self._start_repair(partition, "its node is outdated", committed=0, conflict=0)
         if self._state.now_us < self._poll_us:
             return
         is_first = not self._poll_us  # Only a start loads withdrawn replicas, perhaps with a map from before that.

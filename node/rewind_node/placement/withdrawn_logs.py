@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from rewind_cluster.entry import Entry
 from rewind_cluster.protocol.peer_messages import EntriesAre, FetchEntries
-from rewind_node.partition.repair import stored_entries
+from rewind_node.partition.repair import are_alike, stored_entries
 from rewind_node.partition.replica import Replica
 from rewind_node.state import State
 from rewind_node.state.commit_indexes import StoredCommit
@@ -54,9 +54,7 @@ class WithdrawnLogs:
             return None
         if not (stored := stored_entries(self._state.store, partition, index, index, 1)):
             return None  # The disk reads it for the next answer.
-        ours, theirs = Entry.decode(stored[0]), Entry.decode(data)
-        # A gap has only the digest of its last entry, but all its entries have one term.
-        agrees = ours.digest == theirs.digest if ours.index == theirs.index else ours.term == theirs.term
+        agrees = are_alike(Entry.decode(stored[0]), Entry.decode(data))
         if not agrees or index == log.committed:
             self.discard(partition)
         return None if agrees else log

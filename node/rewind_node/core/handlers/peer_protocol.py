@@ -61,6 +61,7 @@ from rewind_node.formation.clone_detection import CloneDetector
 from rewind_node.formation.joining import REMOVED, Joining, is_rolled_back, refusal_for
 from rewind_node.formation.longer_logs import probe_longer_logs
 from rewind_node.formation.other_clusters import OtherClusters
+from rewind_node.formation.outdated_logs import OutdatedLogs
 from rewind_node.formation.peer_discovery import members_at, seeds_to_share
 from rewind_node.formation.prepared_node import PreparedNode, refusal_by_member
 from rewind_node.formation.revert_detection import RevertDetector
@@ -111,7 +112,10 @@ class PeerProtocol:
         self._deletion = deletion
         self._accept_bootstrap_record = accept_bootstrap_record
         self.clone_detector = CloneDetector(state, self)
-        self.revert_detector = RevertDetector(state, replicas.damaged.stop_all, self.clone_detector.exit_as_outdated)
+        self._outdated_logs = OutdatedLogs(state, replicas.damaged.mark_diverged)
+        self.revert_detector = RevertDetector(
+            state, self._outdated_logs, replicas.damaged.stop_all, self.clone_detector.exit_as_outdated
+        )
         self.joining = Joining(state)
         self.prepared = PreparedNode(state)
         self.other_clusters = OtherClusters(state)
@@ -632,7 +636,7 @@ class PeerProtocol:
             if route in self._state.peers.routes:
                 self._fetch(route, message, iter(()))
 
-    def _entries(self, _link: Link, message: EntriesAre, frames: Iterator[bytes]) -> None:
+    def _entries(self, link: Link, message: EntriesAre, frames: Iterator[bytes]) -> None:
         state = self._state
         self._check_cluster(message.cluster_id)
         entries = list(frames)
@@ -640,6 +644,7 @@ class PeerProtocol:
             self._replicas.damaged.received(message, entries)
             if entries:
                 self._deletion.received(message, entries[0])
+                self._outdated_logs.received(link, message, entries[0])
         except ClusterError as error:
             state.log.info(
                 "a peer's entries do not repair this replica", partition=message.partition, reason=str(error)

@@ -39,6 +39,7 @@ class NodeStatus(TypedDict):
     labels: dict[str, str]
     reasons: list[str] | None  # Why this node is not ready; empty if it is ready.
     warnings: list[str] | None  # Problems that do not stop it from serving, such as files that would prevent a restart.
+    keeps_data: bool  # By its last report it has stopped replicas after a revert, which may have events of their own.
     unheard: list[str] | None  # IDs of the nodes that it cannot reach or has no recent report from.
     clock_ahead_ms: int  # How far its clock is ahead of most others; 0 if there is no lasting skew.
     duty: str | None  # The administrative state: active, drained or leaving.
@@ -76,6 +77,8 @@ class PartitionStatus(TypedDict):
     commit: int | None
     in_sync: bool  # A leader has recently confirmed that all voters are in sync, with no change of voters pending.
     replicas: list[ReplicaStatus]
+    changing: bool  # Its leader reports that a change of voters is not finished.
+    target: list[str] | None  # While it moves, the IDs of the nodes that are to have its replicas.
     bytes: int | None
     events_per_second: float | None  # The mean rate of appended events over the last minute.
     work: str | None
@@ -178,6 +181,7 @@ class Status(TypedDict):
     backup: BackupStatus | None
     deletions: DeletionsStatus
     nodes: list[NodeStatus]
+    removed: list[str]  # The names of the nodes that were removed. A present node may have such a name again.
     partitions: list[PartitionStatus]
     groups: list[GroupSummary]
     history: list[HistoryStatus]  # Newest first.

@@ -6,7 +6,7 @@ terminal interprets it as markup or a control sequence.
 
 import time
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from typing import Any, NoReturn
 
@@ -18,18 +18,20 @@ from rich.text import Text
 
 from rewind.arguments import TIMEOUT_MAX_S, check_timeout
 from rewind.cli.cluster_operator import ClusterOperator, Status
+from rewind.cli.needed_data import reasons_to_keep
 from rewind.cli.nodes import node_name
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import escape_text, result_console, text_table
 from rewind.errors import InvalidArgument, RewindError
 from rewind.urls import TIMEOUT_DEFAULT_S
 from rewind_cluster.names import CONTROL
-from rewind_cluster.util.formatting import format_age
+from rewind_cluster.util.formatting import format_age, listed
 
 WATCH_S = 1.0
 WAIT_DEFAULT_S = 600.0  # long enough to refill a replaced disk of some tens of gigabytes
 POLL_S = 0.2
 EXIT_NOT_WELL = 1
+NOT_REPORTED = "not every node has reported in that time"
 IMPLEMENTATION_TEXTS = {True: "which has the native module", False: "which runs in pure Python"}
 STATE_STYLES = {"up": "green", "down": "bold red"}
 NUMBERS = ("PARTITION", "TERM", "COMMIT", "LEADS", "PID")
@@ -42,8 +44,13 @@ NUMBERS = ("PARTITION", "TERM", "COMMIT", "LEADS", "PID")
 @click.option(
     "--timeout", type=float, metavar="S", help=f"Seconds to wait at most.  [default with --wait: {WAIT_DEFAULT_S:g}]"
 )
+@click.option(
+    "--without",
+    metavar="NODE,…",
+    help="Exit with 1 unless the cluster can do without the data of these nodes. --wait then waits for that.",
+)
 @pass_options
-def status(options: Options, watch: bool, check: bool, wait: bool, timeout: float | None) -> int:
+def status(options: Options, watch: bool, check: bool, wait: bool, timeout: float | None, without: str | None) -> int:
     """Show nodes, partitions and what needs attention. Needs one node only.
 
     "all is well" means that any one node may be stopped: every partition has all its voters, these have caught up, and
@@ -52,8 +59,10 @@ def status(options: Options, watch: bool, check: bool, wait: bool, timeout: floa
     COMMIT counts the entries of a partition's log, and so does "behind": an entry holds many events, or none. LEADS
     leaves out partition 0, which holds the cluster's metadata and no events.
     """
-    if watch and (check or wait):
-        raise click.UsageError("--watch never ends, so it does not go with --check or --wait")
+    if watch and (check or wait or without is not None):
+        raise click.UsageError("--watch never ends, so it does not go with --check, --wait or --without")
+    if check and without is not None:
+        raise click.UsageError("--check and --without ask different questions: give one of them")
     if timeout is not None:
         try:
             call_us = check_timeout(min(timeout, TIMEOUT_MAX_S) if wait else timeout)  # a wait makes many calls
@@ -63,20 +72,45 @@ def status(options: Options, watch: bool, check: bool, wait: bool, timeout: floa
     with ClusterOperator(options.target) as operator:
         if watch:
             _watch(options, operator)
+        if without is not None:
+            return _check_without(options, operator, without.split(","), wait=wait)
         if wait:
             found, well = wait_until_well(operator, options.timeout_s or WAIT_DEFAULT_S)
         else:
             found = operator.health()
             well = is_well(found)
+    _show(options, found)
+    if wait and not well:
+        reason = "the reasons are above" if found.get("attention") else NOT_REPORTED
+        click.echo(f"rewind: not all is well after {options.timeout_s or WAIT_DEFAULT_S:g} s: {reason}", err=True)
+    return EXIT_NOT_WELL if (check or wait) and not well else 0
+
+
+def _show(options: Options, found: Status) -> None:
     if options.as_json:
         print_json(found)
     else:
         console = result_console()
         console.print(render(found, plain=not console.is_terminal))
-    if wait and not well:
-        reason = "the reasons are above" if found.get("attention") else "not every node has reported in that time"
-        click.echo(f"rewind: not all is well after {options.timeout_s or WAIT_DEFAULT_S:g} s: {reason}", err=True)
-    return EXIT_NOT_WELL if (check or wait) and not well else 0
+
+
+def _check_without(options: Options, operator: ClusterOperator, names: list[str], *, wait: bool) -> int:
+    """Say whether the cluster can do without some nodes' data. Only reports that arrive from now on can show that."""
+
+    def is_decided(found: Status, waited_s: float) -> bool:
+        if reasons_to_keep(found, names):
+            return not wait
+        return _reported_within(found, waited_s, but=names)
+
+    timeout_s = options.timeout_s or (WAIT_DEFAULT_S if wait else TIMEOUT_DEFAULT_S)
+    found, is_in_time = _wait_until(is_decided, operator, timeout_s)
+    reasons = reasons_to_keep(found, names) or ([] if is_in_time else [NOT_REPORTED])
+    _show(options, {**found, "without": {"nodes": names, "safe": not reasons, "reasons": reasons}})
+    if reasons:
+        click.echo(escape_text(f"rewind: keep the data of {listed(names)}: {'; '.join(reasons)}"), err=True)
+    elif not options.as_json:
+        click.echo(escape_text(f"the cluster can do without the data of {listed(names)}"))
+    return EXIT_NOT_WELL if reasons else 0
 
 
 def is_well(status: Status) -> bool:
@@ -86,6 +120,18 @@ def is_well(status: Status) -> bool:
 
 def wait_until_well(operator: ClusterOperator, timeout_s: float) -> tuple[Status, bool]:
     """Return the last status, and whether all was well in time. Raises the last error if no node ever answered."""
+
+    def is_well_now(found: Status, waited_s: float) -> bool:
+        # A node that failed just before the wait still looks healthy, so all must have reported since it began.
+        return is_well(found) and _reported_within(found, waited_s)
+
+    return _wait_until(is_well_now, operator, timeout_s)
+
+
+def _wait_until(
+    condition: Callable[[Status, float], bool], operator: ClusterOperator, timeout_s: float
+) -> tuple[Status, bool]:
+    """Return the last status, and whether it met a condition in time. That also gets the seconds since the start."""
     began_s = time.monotonic()
     status: Status | None = None
     while True:
@@ -96,17 +142,17 @@ def wait_until_well(operator: ClusterOperator, timeout_s: float) -> tuple[Status
             if not error.retriable or (status is None and time.monotonic() - began_s >= timeout_s):
                 raise
         else:
-            # A node that failed just before the wait still looks healthy, so all must have reported since it began.
-            if is_well(status) and _reported_within(status, waited_s):
+            if condition(status, waited_s):
                 return status, True
         if status is not None and time.monotonic() - began_s >= timeout_s:
             return status, False
         time.sleep(POLL_S)
 
 
-def _reported_within(status: Status, seconds: float) -> bool:
+def _reported_within(status: Status, seconds: float, but: Collection[str] = ()) -> bool:
     """Return whether each node has reported within `seconds`. A node that has lost power is still "up" for a moment."""
-    return all((node.get("report_age_ms") or 0) <= seconds * 1000 for node in status["nodes"] if node["state"] == "up")
+    nodes = (node for node in status["nodes"] if node["state"] == "up" and node.get("name") not in but)
+    return all((node.get("report_age_ms") or 0) <= seconds * 1000 for node in nodes)
 
 
 def _watch(options: Options, operator: ClusterOperator) -> NoReturn:

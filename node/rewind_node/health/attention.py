@@ -83,11 +83,8 @@ def _own_lines(nodes: Sequence[NodeStatus]) -> list[str]:
     ]
 
 
-def lost_majority(nodes: Sequence[NodeStatus], partitions: Sequence[PartitionStatus], cluster_id: str) -> list[str]:
-    """Return a line if partitions have no leader and too few voters left to elect one, with the ways out.
-
-    This node may itself be the one that is cut off, so a recovery is named last, with its condition.
-    """
+def lost_majority(nodes: Sequence[NodeStatus], partitions: Sequence[PartitionStatus]) -> list[str]:
+    """Return a line if partitions have no leader and too few voters to elect one. This node may itself be cut off."""
     down = {row["id"]: _name(row) for row in nodes if row["state"] == "down"}
     stuck: list[int] = []
     missing: set[str] = set()
@@ -101,7 +98,7 @@ def lost_majority(nodes: Sequence[NodeStatus], partitions: Sequence[PartitionSta
         return []
     line = (
         f"no majority in {partition_list(stuck)} without {listed(sorted(missing))}: start them, or check the network; "
-        f"only if their data is lost for good, use `rewind-node recover` on cluster {cluster_id}"
+        'if their data is lost, see "A majority is lost" in the runbook'
     )
     return [line]
 

@@ -54,6 +54,7 @@ def report(state: State, *, with_groups: bool = True) -> PeerStatus:
         link_is_slow=state.link_speed.is_slow,
         native=state.native,
         writes=state.write_counts.durable,
+        discard_has_failed=bool(state.discard_failure),
     )
 
 
@@ -215,7 +216,7 @@ def check_compactions(state: State) -> None:
     """Warn of each replica that does not compact its log because a self-check has failed."""
     lines = [
         f"partition {partition} is not compacted, because {replica.index.snapshots.problem}: nothing is lost, but "
-        "deleted data stays on this node; report this bug, and move the replica"
+        "deleted data stays on this node; please report this bug"
         for partition, replica in state.replicas.items()
         if isinstance(replica, DataPartition) and replica.index.snapshots.problem
     ]
@@ -229,9 +230,8 @@ def check_database(state: State, failure: str, undeletable: Collection[int]) -> 
         failure = "the disk has no room for a second copy of the data"
     lines = [f"it cannot defragment its database, and so keeps deleted data: {failure}"] if failure else []
     lines += [
-        f"its old replica of partition {partition} cannot be deleted, because a database page is corrupt; if it cannot "
-        "be made to defragment, add a node, remove this one with `rewind node remove`, and stop it when its other "
-        "partitions have moved"
+        f"its old replica of partition {partition} cannot be deleted, because a database page is corrupt: "
+        'see "A replica cannot be repaired" in the runbook'
         for partition in sorted(undeletable)
         if failure
     ]

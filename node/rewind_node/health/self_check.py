@@ -110,7 +110,8 @@ class SelfCheck:
                 if directory != self._options.data_dir:
                     yield f"`data-dir` is now {directory}, but its data is in {self._options.data_dir}"
                 else:
-                    yield f"{path} was deleted, moved or replaced while in use: put it back, or replace the node"
+                    advice = 'take a backup now, and see "A self-check fails" in the runbook'
+                    yield f"{path} was deleted, moved or replaced while in use: {advice}"
                 return
         for path in (directory, *(directory / SHARD / name for name in STORE_FILES)):
             if not os.access(path, os.R_OK | os.W_OK):

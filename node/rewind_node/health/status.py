@@ -13,7 +13,7 @@ from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.layout import Layout
 from rewind_cluster.protocol.nodes import NodeInfo
-from rewind_cluster.protocol.peer_messages import ActivityReport, ReplicaReport
+from rewind_cluster.protocol.peer_messages import ActivityReport, PeerStatus, ReplicaReport
 from rewind_cluster.status import ActivityStatus, NodeStatus, PartitionStatus, ReplicaStatus, Status
 from rewind_node.access.overview import key_attention, key_status, security_lines
 from rewind_node.health.attention import (
@@ -29,7 +29,7 @@ from rewind_node.health.attention import (
 )
 from rewind_node.health.backup_age import backup_attention, backup_notes, backup_status
 from rewind_node.health.context_usage import limit_notes
-from rewind_node.health.deletions import deletions_attention, deletions_status
+from rewind_node.health.deletions import deletions_notes, deletions_status
 from rewind_node.health.group_report import group_notes, group_rows
 from rewind_node.health.origin import origin
 from rewind_node.health.readiness import reasons_not_ready
@@ -79,7 +79,7 @@ def status(state: State, user: User | None = None) -> Status:
     replicas = cluster_map.settings.replicas if cluster_map else 0
     problems = [
         *key_attention(state),
-        *lost_majority(nodes, partitions, state.cluster_id),
+        *lost_majority(nodes, partitions),
         *attention(
             nodes,
             partitions,
@@ -88,7 +88,6 @@ def status(state: State, user: User | None = None) -> Status:
         ),
         *risks.attention,
         *backup_attention(state),
-        *deletions_attention(state),
     ]
     reasons = reasons_not_ready(state)
     return {
@@ -108,11 +107,13 @@ def status(state: State, user: User | None = None) -> Status:
             *link_notes(nodes, [node for node, each in reports.items() if each.status.link_is_slow]),
             *native_notes(nodes),
             *backup_notes(state),
+            *deletions_notes(state),
             *limit_notes(state, user),
             *group_notes(state, reports),
             *(upgrade_notes(cluster_map) if cluster_map else ()),
         ],
         "nodes": nodes,
+        "removed": sorted(set(cluster_map.removed.values())) if cluster_map else [],
         "partitions": partitions,
         "work": work.lines,
         "security": security_lines(state),
@@ -206,6 +207,7 @@ def _nodes(state: State, reports: Reports, reported: Mapping[int, _PartitionRepo
                 "labels": dict(info.labels),
                 "reasons": fresh.reasons if fresh else None,
                 "warnings": fresh.warnings if fresh else None,
+                "keeps_data": last is not None and _keeps_data(last.status),
                 "unheard": sorted(fresh.unheard) if fresh else None,
                 # `clocks` knows this node by the empty ID.
                 "clock_ahead_ms": state.clocks.ahead_us("" if info.id == state.me.id else info.id) // 1000,
@@ -223,6 +225,10 @@ def _nodes(state: State, reports: Reports, reported: Mapping[int, _PartitionRepo
             }
         )
     return rows
+
+
+def _keeps_data(last: PeerStatus) -> bool:
+    return any(row.stopped for row in last.replicas) and not last.discard_has_failed
 
 
 def _node_state(state: State, node: str, reports: Reports) -> str:
@@ -299,6 +305,8 @@ def _partition(state: State, partition: int, reported: _PartitionReports, work: 
         # changed since. That matters only if there are more now, and too few were confirmed to survive the loss of one.
         "in_sync": len(confirmed) >= min(sum(members.values()), SAFE_REPLICAS) > 0,
         "replicas": replicas,
+        "changing": reported.leading is not None and reported.leading.changing,
+        "target": list(state.cluster_map.placement(partition).nodes) if partition in state.cluster_map.moving else None,
         "bytes": max((row.bytes for row in sized if row.bytes is not None), default=None),
         "events_per_second": None if partition == CONTROL else reported.events_per_second(),
         "work": work.partitions.get(partition),

@@ -3,9 +3,22 @@
 import pytest
 from msgspec.structs import replace
 from node_cores.cluster import Cluster
-from node_cores.reverts import WITNESSED_MS, begin_second_history, copied, put_back, write
+from node_cores.operator import becomes_well, give_up_data, operate
+from node_cores.reverts import (
+    DISCARD_MS,
+    WITNESSED_MS,
+    begin_second_history,
+    copied,
+    go_back,
+    mark,
+    may_discard,
+    put_back,
+    rejoin,
+    write,
+)
 from node_storage.corruption import flip
 
+from rewind_node.exits import RemovedNodeError
 from rewind_node.formation import revert_detection
 from rewind_node.formation.other_clusters import SEEDS_KEY
 from rewind_node.health import reports
@@ -13,32 +26,6 @@ from rewind_node.health.status import status
 from rewind_node.state.write_counts import HISTORY_KEY, accept_as_current
 from rewind_node.storage.base.errors import DataDirectoryInUseError
 from rewind_node.storage.log.store import Store
-
-DISCARD_MS = 8000  # longer than the wait before a discard
-
-
-def go_back(cluster, *hosts, restart=False):
-    """Put hosts back to before an event that all have witnessed. They are left down."""
-    cluster.turns(WITNESSED_MS)
-    snapshots = {host: copied(host.engine) for host in hosts}
-    for host in hosts if restart else ():
-        host.crash(), host.start()
-    write(cluster, "later")
-    cluster.turns(WITNESSED_MS)
-    for host, snapshot in snapshots.items():
-        put_back(host, snapshot)
-
-
-def mark(host):
-    return host.state.write_counts.outdated
-
-
-def may_discard(host):
-    return host.core.peer_protocol.revert_detector.may_discard
-
-
-def becomes_well(cluster):
-    return cluster.until(lambda: status(cluster.hosts[0].state)["well"])
 
 
 @pytest.mark.parametrize("restart", [False, True], ids=["same run", "later run"])
@@ -68,7 +55,7 @@ def test_two_reverted_nodes_neither_elect_each_other_nor_discard_their_data(clus
 
     assert [cluster.leader(partition) for partition in range(3)] == [None] * 3
     assert [(mark(host).has_taken_part, may_discard(host)) for host in reverted] == [(False, False)] * 2
-    assert f"rewind-node recover --cluster {witness.state.cluster_id} --snapshot-time 19" in str(status(witness.state))
+    assert f"with --cluster {witness.state.cluster_id} --snapshot-time 19" in str(status(witness.state))
 
 
 def test_a_starting_node_waits_for_a_witness_that_is_slow_to_answer(cluster):
@@ -130,7 +117,7 @@ def test_an_outdated_copy_at_another_address_exits_while_its_original_is_down(cl
 
     with pytest.raises(DataDirectoryInUseError, match=f"an outdated copy: .* at {original.peer_address}"):
         cluster.turns(100)
-    with pytest.raises(DataDirectoryInUseError, match="--original"):
+    with pytest.raises(DataDirectoryInUseError, match=r"in the runbook, with --cluster \w+ --snapshot-time 19"):
         copy.start()
 
 
@@ -166,6 +153,65 @@ def test_a_node_that_goes_back_to_when_it_was_alone_has_taken_part():
     founder.start()
 
     assert cluster.until(lambda: mark(founder)).has_taken_part
+
+
+@pytest.mark.parametrize("is_seed", [True, False], ids=["a seed", "a later node"])
+def test_a_snapshot_from_before_the_node_had_joined_needs_no_operator(is_seed):
+    cluster = Cluster(3)
+    host = cluster.hosts[1] if is_seed else cluster.start().add_host("n4")
+    host.start()
+    host.engine.commit()
+    snapshot = copied(host.engine)
+    for other in cluster.hosts:
+        other.node or other.start()
+    becomes_well(cluster)
+    write(cluster, "later")
+    cluster.turns(WITNESSED_MS)
+    put_back(host, snapshot)
+
+    host.start()
+    rejoin(cluster, host)
+
+    assert cluster.client().read("order-1") == ["later"]
+
+
+def test_a_drained_node_that_rejoins_stays_drained(cluster):
+    witness, reverted, _ = cluster.hosts
+    becomes_well(cluster)
+    operate(cluster, "node drain", node="n2")
+    former = reverted.node_id
+    go_back(cluster, reverted)
+    reverted.start()
+    cluster.until(lambda: may_discard(reverted))
+
+    reverted.wipe(), reverted.start()
+    cluster.until(lambda: former in witness.state.map.removed)
+
+    assert [(row["duty"], row["leads"]) for row in status(witness.state)["nodes"] if row["name"] == "n2"] == [
+        ("drained", 0)
+    ]
+    assert set(reverted.state.replicas) == {0, 1, 2}
+    operate(cluster, "node undrain", node="n2")
+    assert becomes_well(cluster)
+
+
+def test_a_snapshot_that_is_put_back_after_its_node_has_rejoined_is_given_up(cluster):
+    reverted = cluster.hosts[1]
+    go_back(cluster, reverted)
+    former, snapshot = reverted.node_id, copied(reverted.engine)
+    reverted.start()
+    rejoin(cluster, reverted)
+    cluster.until(lambda: former in reverted.state.map.removed)
+    put_back(reverted, snapshot)
+    reverted.node_id = former
+
+    reverted.start()
+    with pytest.raises(RemovedNodeError, match='"A node has lost its data" in the runbook'):
+        cluster.turns(5000)
+    reverted.crash()
+    give_up_data(cluster, reverted)
+
+    assert cluster.client().read("order-1", host=reverted, fresh=False) == ["later"]
 
 
 def test_an_outdated_node_keeps_a_diverged_log(cluster):

@@ -87,14 +87,14 @@ def test_nothing_is_ready_or_well_until_a_node_with_a_new_disk_votes_in_all_part
 def test_only_a_lost_majority_makes_the_status_name_a_recovery(well):
     survivor, second, third = well.hosts
     third.crash()
-    assert not any("recover" in lines(survivor) for _ in during(well, 3000, step=100))
+    assert not any("majority is lost" in lines(survivor) for _ in during(well, 3000, step=100))
 
     second.crash()
     well.until(lambda: "no majority in partitions 0" in lines(survivor))
 
     first = status(survivor.state)["attention"][0]
     assert "without n2 and n3: start them" in first
-    assert first.endswith(f"lost for good, use `rewind-node recover` on cluster {survivor.state.cluster_id}")
+    assert first.endswith('if their data is lost, see "A majority is lost" in the runbook')
 
 
 def test_while_a_disk_is_replaced_replicas_name_their_node_by_id(well):

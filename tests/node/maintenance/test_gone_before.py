@@ -141,8 +141,7 @@ def a_member_is_down(script):
     script.erase("secret-a")
 
     script.assert_stays("down", ["n3"])
-    line = "deleted data of partition 1 is not gone, because node n3 is down: start it, or remove it"
-    assert line in status(script.hosts[3].state)["attention"]
+    assert not any("deleted data" in line for line in status(script.hosts[3].state)["attention"])
     assert script.hosts[3].state.metrics.deletion_waiting >= 9
     script.hosts[2].start()
 
@@ -157,7 +156,8 @@ def a_former_member_has_no_room(script):
     script.erase("secret-a")
 
     script.assert_stays("no-space", ["n3"])
-    assert any("n3 has no room to defragment" in line for line in status(first.state)["attention"])
+    assert "no room to remove deleted data on n3: enlarge the volume" in status(first.state)["notes"]
+    assert not any("deleted data" in line for line in status(first.state)["attention"])
     third.engine.has_room_to_defragment = True
 
     script.until_gone()

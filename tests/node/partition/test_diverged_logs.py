@@ -1,16 +1,14 @@
 """A log that is intact and committed is never overwritten, whatever a leader has in its place."""
 
 from dataclasses import replace
-from unittest.mock import patch
 
 import pytest
 from node_cores.cluster import Cluster
-from node_cores.reverts import WITNESSED_MS, begin_second_history, copied, digests, put_back, write
+from node_cores.reverts import WITNESSED_MS, begin_second_history, copied, digests, put_back, start_and_elect, write
 from node_storage.corruption import flip
 
 from rewind_cluster.entry import Entry
 from rewind_cluster.protocol.client_messages import Code, GetVersion
-from rewind_cluster.raft.raft import Raft
 from rewind_node.formation.log_report import read_log_report
 from rewind_node.formation.revert_detection import RevertDetector
 from rewind_node.health.status import status
@@ -94,14 +92,6 @@ def test_a_repair_does_not_overwrite_a_log_that_has_also_diverged(cluster, befor
 
     assert Store(holder.engine).last_index(partition) == len(intact)
     assert intact[-2] in Store(holder.engine).entry(partition, len(intact))
-
-
-def start_and_elect(cluster, candidate, voter):
-    """Start two hosts, of which only one campaigns, so that no split vote raises a term."""
-    candidate.start(), voter.start()
-    tick, passive = Raft.tick, [replica.raft for replica in voter.state.replicas.values()]
-    with patch.object(Raft, "tick", lambda raft, now_us: raft in passive or tick(raft, now_us)):
-        cluster.turns(4000)
 
 
 @pytest.mark.slow

@@ -303,7 +303,7 @@ def test_a_full_disk_takes_appends_again_after_a_deletion_and_shrinks_once_it_ha
             eventually(lambda: stages(store) == {("no-space", (node.name,))}, "the node lacks room", GONE_MAX_S)
             eventually(takes_appends, "the freed pages are used")
             assert fill(second) > 0.4 * written
-        assert any("has no room to defragment" in line for line in store.status()["attention"])
+        assert any("no room to remove deleted data" in line for line in store.status()["notes"])
         full_bytes = data_file.stat().st_size
 
         store.delete_context("second")

@@ -1,12 +1,18 @@
 """Snapshots of a simulated host's disk, and the steps by which a cluster gets two histories."""
 
+from unittest.mock import patch
+
 from node_cores.cluster import Cluster, Host, events_named
+from node_cores.operator import becomes_well
 from rewind_cluster.entry import Entry
 from rewind_cluster.protocol.client_messages import Code
+from rewind_cluster.raft.raft import Raft
+from rewind_node.state.write_counts import Outdated
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.store import Store
 
 WITNESSED_MS = 2200  # By then the other nodes have stored a write count, and each replica its commit index.
+DISCARD_MS = 8000  # longer than the wait before a discard
 
 
 def copied(engine: MemoryEngine) -> MemoryEngine:
@@ -34,6 +40,44 @@ def digests(host: Host, partition: int) -> list[bytes]:
     """Return the digests of a stored log."""
     store = Store(host.engine)
     return [Entry.decode(data).digest for data in store.scan_entries(partition, 1, store.last_index(partition))]
+
+
+def go_back(cluster: Cluster, *hosts: Host, restart: bool = False) -> None:
+    """Put hosts back to before an event that all have witnessed. They are left down."""
+    cluster.turns(WITNESSED_MS)
+    snapshots = {host: copied(host.engine) for host in hosts}
+    for host in hosts if restart else ():
+        host.crash(), host.start()
+    write(cluster, "later")
+    cluster.turns(WITNESSED_MS)
+    for host, snapshot in snapshots.items():
+        put_back(host, snapshot)
+
+
+def mark(host: Host) -> Outdated | None:
+    """Return the mark of a host that is outdated."""
+    return host.state.write_counts.outdated
+
+
+def may_discard(host: Host) -> bool:
+    """Return whether a host has decided to discard its data."""
+    return host.core.peer_protocol.revert_detector.may_discard
+
+
+def rejoin(cluster: Cluster, host: Host) -> None:
+    """Discard a host's data once it has decided so, as the server does, and wait until all is well."""
+    cluster.until(lambda: may_discard(host))
+    host.wipe()
+    host.start()
+    becomes_well(cluster)
+
+
+def start_and_elect(cluster: Cluster, candidate: Host, voter: Host) -> None:
+    """Start two hosts, of which only one campaigns, so that no split vote raises a term."""
+    candidate.start(), voter.start()
+    tick, passive = Raft.tick, [replica.raft for replica in voter.state.replicas.values()]
+    with patch.object(Raft, "tick", lambda raft, now_us: raft in passive or tick(raft, now_us)):
+        cluster.turns(4000)
 
 
 def begin_second_history(cluster: Cluster, *, stream: str = "order-1") -> None:

@@ -1,0 +1,53 @@
+"""The check of `rewind status --without`: whether a cluster can do without the data of some nodes.
+
+It reads only the status document, and what that does not show counts against it. An acknowledged event is on a majority
+of a partition's voters, so any other majority has it too, and can go on alone.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection
+
+import click
+
+from rewind.cli.cluster_operator import Status
+from rewind_cluster.raft.quorum import majority
+from rewind_cluster.util.formatting import partition_list
+
+
+def reasons_to_keep(status: Status, names: Collection[str]) -> list[str]:
+    """Return why the data of these nodes is needed. A name covers all nodes that have it, such as a former one."""
+    nodes, partitions = status.get("nodes", []), status.get("partitions", [])
+    if not partitions or "well" not in status:
+        return ["the node that answers knows no cluster yet, or runs a version before 0.3.0"]
+    lost = (status.get("origin") or {}).get("lost", ())
+    if unknown := sorted({*names} - {node["name"] for node in nodes} - {*status.get("removed", ()), *lost}):
+        raise click.UsageError(f"--without: there is no node {unknown[0]!r}")
+    named = {node["id"] for node in nodes if node["name"] in names}
+    others = {node["id"] for node in nodes if node["state"] == "up"} - named
+    needing: defaultdict[str, list[int]] = defaultdict(list)
+    for row in partitions:
+        if problem := _problem(row, named, others):
+            needing[problem].append(row["partition"])
+    # A node before 0.9.0 shows stopped replicas only while their node is up.
+    stopped = {each["node_id"] for row in partitions for each in row["replicas"] if each["role"] == "stopped"}
+    return [
+        f"{node['name']} has stopped replicas after a revert, so some events may have only one copy"
+        for node in nodes
+        if node.get("keeps_data", node["id"] in stopped) and (node["id"] in named or node["state"] != "down")
+    ] + [f"{problem} in {partition_list(numbers)}" for problem, numbers in needing.items()]
+
+
+def _problem(row: Status, named: set[str], others: set[str]) -> str:
+    """Return why a partition cannot do with the nodes `others`, or "" if it can. Nodes are given by ID."""
+    voters = {each["node_id"] for each in row["replicas"] if each["voter"]}
+    in_sync = {each["node_id"] for each in row["replicas"] if each["in_sync"]}
+    if row["leader"] is None:
+        return "there is no leader"
+    if len(voters & in_sync & others) < majority(len(voters)):
+        return "the other nodes are no majority in sync"
+    # A node before 0.9.0 says only that the partition moves.
+    if row.get("changing", bool(row["work"] and voters & named)):
+        return "the voters are changing"
+    if (target := row.get("target")) and len(others.intersection(target)) < majority(len(target)):
+        return "the other nodes will be no majority after the move"
+    return ""

@@ -1,0 +1,213 @@
+"""An outdated node discards nothing before it has compared its logs with the leaders'."""
+
+from types import SimpleNamespace
+
+import pytest
+from node_cores.cluster import Cluster
+from node_cores.operator import becomes_well, keep_reasons, operate
+from node_cores.reverts import (
+    DISCARD_MS,
+    WITNESSED_MS,
+    copied,
+    digests,
+    go_back,
+    mark,
+    may_discard,
+    put_back,
+    rejoin,
+    start_and_elect,
+    write,
+)
+from node_storage.corruption import flip
+from planted.compaction_scripts import PARTITION, lab
+
+from rewind_cluster.entry import Entry
+from rewind_node.formation.outdated_logs import OutdatedLogs
+from rewind_node.formation.revert_detection import RevertDetector
+from rewind_node.health.status import status
+from rewind_node.partition.deletion.entry_compaction import as_gap
+from rewind_node.placement import replica_lifecycle
+from rewind_node.placement.leader_transfer import LeaderBalancer
+from rewind_node.storage.log.store import Store
+
+
+def lose_first_history(cluster, *, first, second):
+    """Let two histories begin in one term, with so many events each, and return the only disk with the first.
+
+    It is that of n2, which is left running on its snapshot. n1 has had the first too, and has lost its disk.
+    """
+    holder, reverted, absent = cluster.hosts
+    write(cluster, "common")
+    cluster.turns(WITNESSED_MS)
+    for host in cluster.hosts:
+        host.crash()
+    snapshot = copied(reverted.engine)
+    start_and_elect(cluster, reverted, holder)
+    for number in range(first):
+        write(cluster, f"first-{number}")
+    cluster.turns(WITNESSED_MS)
+    newer = copied(reverted.engine)
+    holder.wipe(), put_back(reverted, snapshot)
+    start_and_elect(cluster, reverted, absent)
+    for number in range(second):
+        write(cluster, f"second-{number}")
+    return newer
+
+
+def put_in(cluster, newer):
+    """Start n1, put the newer disk into n2, and wait for longer than a discard takes."""
+    holder, reverted, _ = cluster.hosts
+    holder.start()
+    becomes_well(cluster)
+    put_back(reverted, newer)
+    reverted.start()
+    cluster.turns(DISCARD_MS + 2000)
+
+
+def assert_is_kept(cluster):
+    asked, reverted, _ = cluster.hosts
+    assert (mark(reverted).has_taken_part, may_discard(reverted)) == (False, False)
+    assert "it keeps its data, because a log has diverged" in str(status(asked.state)["attention"])
+    assert keep_reasons(asked, "n2")
+
+
+@pytest.fixture
+def fixed_leaders(monkeypatch):
+    monkeypatch.setattr(LeaderBalancer, "work", lambda _: None)
+
+
+@pytest.mark.usefixtures("fixed_leaders")
+@pytest.mark.parametrize("second", [12, 0], ids=["a longer second history", "a shorter one"])
+def test_a_newer_disk_that_is_put_in_after_its_snapshot_has_run_is_kept(cluster, second):
+    partition = cluster.partition_of("order-1")
+    newer = lose_first_history(cluster, first=8, second=second)
+    end = Store(newer).last_index(partition)
+
+    put_in(cluster, newer)
+
+    assert_is_kept(cluster)
+    assert len(digests(cluster.hosts[1], partition)) == end
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_leaders")
+def test_a_newer_disk_is_kept_if_it_continues_the_log_of_an_idle_leader(cluster, monkeypatch):
+    absent, reverted, leader = cluster.hosts
+    cluster.turns(WITNESSED_MS)
+    for host in cluster.hosts:
+        host.crash()
+    snapshots = {host: copied(host.engine) for host in (reverted, leader)}
+    with monkeypatch.context() as patch:
+        patch.setattr(RevertDetector, "reported", lambda *_: None)  # Nobody will know that the leader went back.
+        start_and_elect(cluster, leader, reverted)
+        write(cluster, "first")
+        cluster.turns(WITNESSED_MS)
+    newer = copied(reverted.engine)
+    for host, snapshot in snapshots.items():
+        put_back(host, snapshot)
+    start_and_elect(cluster, leader, reverted)
+
+    put_in(cluster, newer)
+
+    partition = cluster.partition_of("order-1")
+    assert digests(reverted, partition)[:-2] == digests(absent, partition)
+    assert_is_kept(cluster)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_leaders")
+def test_a_newer_disk_is_kept_although_its_last_entry_is_corrupt(cluster):
+    partition = cluster.partition_of("order-1")
+    newer = lose_first_history(cluster, first=3, second=6)
+    flip(SimpleNamespace(engine=newer), f"log:{partition}", Store(newer).last_index(partition).to_bytes(8))
+
+    put_in(cluster, newer)
+
+    assert_is_kept(cluster)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_leaders")
+def test_a_newer_disk_is_kept_although_its_end_lies_in_a_gap_of_the_same_term(cluster, monkeypatch):
+    partition = cluster.partition_of("order-1")
+    newer = lose_first_history(cluster, first=4, second=6)
+    end, received = Store(newer).last_index(partition), OutdatedLogs.received
+    gap = [Entry.decode(data) for data in Store(cluster.hosts[2].engine).scan_entries(partition, end, end + 1)]
+
+    def received_as_compacted(self, link, message, data):
+        is_in_gap = (message.partition, message.first) == (partition, end)
+        received(self, link, message, as_gap(gap, end + 2).data if is_in_gap else data)
+
+    monkeypatch.setattr(OutdatedLogs, "received", received_as_compacted)
+
+    put_in(cluster, newer)
+
+    assert_is_kept(cluster)
+
+
+def test_an_outdated_node_keeps_its_data_until_every_leader_has_answered(cluster, monkeypatch):
+    reverted, received = cluster.hosts[1], OutdatedLogs.received
+    write(cluster, "early")
+    go_back(cluster, reverted)
+    partition = cluster.partition_of("order-1")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(OutdatedLogs, "received", lambda *given: given[2].partition == partition or received(*given))
+        reverted.start()
+        cluster.turns(DISCARD_MS)
+        early = may_discard(reverted)
+    rejoin(cluster, reverted)
+
+    assert not early
+    assert cluster.client().read("order-1", host=reverted, fresh=False) == ["early", "later"]
+
+
+@pytest.mark.slow
+def test_an_outdated_node_does_not_delete_a_replica_that_has_moved_away(monkeypatch):
+    monkeypatch.setattr(replica_lifecycle, "GRACE_US", 3_000_000)
+    cluster = Cluster(4).start()
+    becomes_well(cluster)
+    write(cluster, "early")
+    partition = cluster.partition_of("order-1")
+    reverted = next(host for host in cluster.hosts if partition in host.state.replicas)
+    (spare,) = (host for host in cluster.hosts if partition not in host.state.replicas)
+    operate(cluster, "partition move", partition=str(partition), source=reverted.name, target=spare.name)
+    cluster.until(lambda: partition not in reverted.state.replicas)
+    snapshot, before = copied(reverted.engine), digests(reverted, partition)
+    reverted.crash(), reverted.start()
+    operate(cluster, "set", name="replace-after", value="2h")
+    cluster.turns(WITNESSED_MS)
+    put_back(reverted, snapshot)
+    monkeypatch.setattr(OutdatedLogs, "received", lambda *_: None)
+
+    reverted.start()
+    cluster.turns(DISCARD_MS)
+
+    assert mark(reverted)
+    assert digests(reverted, partition) == before != []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_compacted_too", [False, True], ids=["its log is whole", "its log has a gap too"])
+def test_a_reverted_node_rejoins_although_the_others_have_compacted_its_last_entries(quiet_logs, is_compacted_too):  # noqa: ARG001
+    with lab(Cluster) as it:
+        cluster, reverted = it.cluster, it.follower
+        it.append("kept", b"one")
+        if is_compacted_too:
+            it.append("earlier", b"gone"), it.delete("earlier")
+            it.await_compaction(*it.hosts)
+        for _ in range(5):
+            it.append("person", b"gone")
+        cluster.turns(WITNESSED_MS)
+        snapshot = copied(reverted.engine)
+        it.append("person", b"gone"), it.delete("person"), it.append("kept", b"two")
+        it.await_compaction(*it.hosts)
+        cluster.turns(WITNESSED_MS)
+        end = Store(snapshot).last_index(PARTITION)
+        assert Store(it.leader.engine).entry(PARTITION, end) != Store(snapshot).entry(PARTITION, end)
+        put_back(reverted, snapshot)
+
+        reverted.start()
+        rejoin(cluster, reverted)
+
+        assert it.read(reverted, "kept") == [b"one", b"two"]

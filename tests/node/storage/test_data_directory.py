@@ -265,7 +265,7 @@ def test_a_corrupt_format_row_is_reported(tmp_path: Path) -> None:
     engine.commit()
     engine.close()
 
-    with pytest.raises(StorageFailedError, match=r"data.mdb cannot be opened: .*node.*; put it back as it last was"):
+    with pytest.raises(StorageFailedError, match=r"data.mdb cannot be opened: .*node.*; keep the directory"):
         DataDirectory.open(tmp_path)
 
 
@@ -278,7 +278,7 @@ def test_a_file_that_is_no_database_is_refused_in_one_line(tmp_path: Path, conte
         DataDirectory.open(tmp_path)
 
     assert refused.value.exit_code == 7
-    assert "data.mdb is not a database; put it back as it last was" in str(refused.value)
+    assert "data.mdb is not a database; keep the directory" in str(refused.value)
     assert "\n" not in str(refused.value)
     assert (tmp_path / "shard-0" / "data.mdb").read_bytes() == content
 
@@ -292,7 +292,7 @@ def test_a_directory_whose_database_is_gone_is_not_taken_for_a_new_one(tmp_path:
     else:
         file.unlink()
 
-    with pytest.raises(StorageFailedError, match="put it back as it last was"):
+    with pytest.raises(StorageFailedError, match="keep the directory"):
         DataDirectory.open(tmp_path)
 
     assert not file.exists() or file.read_bytes() == b""

@@ -19,9 +19,7 @@ from pathlib import Path
 from typing import ClassVar
 
 FULL_CODES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})  # The error numbers that mean a full disk.
-RESTORE = (
-    "put it back as it last was, or move the data directory away and start empty: an older copy has forgotten its votes"
-)
+RESTORE = 'keep the directory, and see "A node does not start" in the runbook'
 
 
 class NotCachedError(Exception):

@@ -252,7 +252,7 @@ def test_files_of_different_times_are_refused(engine: LmdbEngine, tmp_path: Path
     shutil.copy(copy / older, newer)
 
     for opening in (LmdbEngine.open, open_offline):
-        with pytest.raises(StorageFailedError, match="put it back as it last was"):
+        with pytest.raises(StorageFailedError, match="keep the directory"):
             opening(newer)
 
 

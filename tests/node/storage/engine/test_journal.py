@@ -164,7 +164,7 @@ def test_what_older_generations_have_left_counts_for_nothing(tmp_path: Path) -> 
 @pytest.mark.parametrize("generation", [GENERATION + 1, GENERATION - TAGGED_GENERATIONS - 1, 3 * GENERATION, 1])
 def test_a_journal_that_goes_on_from_other_data_is_refused(tmp_path: Path, generation: int) -> None:
     """LMDB's file is an older copy, or the journal is."""
-    with pytest.raises(StorageFailedError, match="put it back as it last was"):
+    with pytest.raises(StorageFailedError, match="keep the directory"):
         reading(tmp_path, packed(b"other", generation=generation))
 
 
@@ -187,7 +187,7 @@ def test_a_journal_that_is_gone_or_has_another_size_is_refused(tmp_path: Path, s
     if size_bytes is not None:
         (tmp_path / "journal").write_bytes(bytes(size_bytes))
 
-    with pytest.raises(StorageFailedError, match="put it back as it last was"):
+    with pytest.raises(StorageFailedError, match="keep the directory"):
         read_journal(tmp_path, JournalState(GENERATION, SIZE_BYTES))
 
 

@@ -126,7 +126,7 @@ def _serve(options: NodeOptions, config: WatchedFiles[NodeOptions] | None, stopp
 def _discard_empty_cluster(directory: DataDirectory, reason: str) -> None:
     structlog.get_logger().warning("discarding this node's empty cluster in order to join another", reason=reason)
     if failure := directory.discard_data():
-        raise StorageFailedError(f"{failure}; start this node with an empty data directory") from None
+        raise StorageFailedError(f'{failure}; see "Two clusters share an address" in the runbook') from None
 
 
 def _discard_if_outdated(node: Node, directory: DataDirectory) -> None:

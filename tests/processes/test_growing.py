@@ -125,7 +125,7 @@ def test_a_removed_node_waits_on_request_and_only_a_killed_one_fails_the_probe_f
     for is_restarted in (False, True):
         if is_restarted:
             cluster.start_node(fourth)
-        eventually(lambda: "stop it for good" in (readiness_problem(fourth) or ""), "it says that it was removed")
+        eventually(lambda: "removed this node" in (readiness_problem(fourth) or ""), "it says that it was removed")
         assert probe(fourth, "/livez") == 200
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection(("127.0.0.1", fourth.port)).close()

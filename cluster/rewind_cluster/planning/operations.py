@@ -22,7 +22,6 @@ from itertools import takewhile
 from typing import Any
 
 from rewind_cluster import feature_levels
-from rewind_cluster.bootstrap import odd
 from rewind_cluster.control_records import (
     Change,
     FeatureLevelChange,
@@ -103,7 +102,7 @@ def _remove(layout: Layout, node: str, replicas: str = "") -> list[Change]:
         return []
     changes: list[Change] = [SettingChange("replicas", replicas)] if replicas else []
     settings = layout.settings.change("replicas", replicas) if replicas else layout.settings
-    _check_enough_nodes_remain(layout, leaving, settings.replicas, ", or give --replicas {}")
+    _check_enough_nodes_remain(layout, leaving, settings.replicas)
     lost = [each for name in names for each in _lost_disks(layout, name)]
     return [*changes, *(StateChange(each.id, NodeState.LEAVING) for each in (*leaving, *lost))]
 
@@ -122,10 +121,8 @@ def _lost_disks(layout: Layout, name: str) -> list[NodeInfo]:
     return [node for node in namesakes if not layout.is_connected(node.id)]
 
 
-def _check_enough_nodes_remain(
-    layout: Layout, leaving: Sequence[NodeInfo], replicas: int, alternative: str = ""
-) -> None:
-    """Raise `InvalidArgumentError` if too few nodes would be left. `alternative` is further advice for its text."""
+def _check_enough_nodes_remain(layout: Layout, leaving: Sequence[NodeInfo], replicas: int) -> None:
+    """Raise `InvalidArgumentError` if too few nodes would be left."""
     left, names = _nodes_left(layout, leaving), listed([node.name for node in leaving])
     if not left:
         raise InvalidArgumentError(f"{names} cannot go: no other node would be left")
@@ -134,7 +131,7 @@ def _check_enough_nodes_remain(
         would = "node would" if left == 1 else "nodes would"
         raise InvalidArgumentError(
             f"{names} cannot go: {left} {would} be left, and partitions have {needed} replicas; start another "
-            f"node first{alternative.format(odd(left))}"
+            "node first"
         )
 
 
@@ -299,9 +296,7 @@ def _node(layout: Layout, name: str, *, leaving: bool = False) -> NodeInfo:
     named = [node for node in nodes.values() if node.name == name]
     if not named:
         if name in layout.situation.map.removed or name in layout.situation.map.removed.values():
-            raise InvalidArgumentError(
-                f"{name} has been removed for ever; only if you want it back, start it with an empty data directory"
-            )
+            raise InvalidArgumentError(f"{name} has been removed for ever")
         raise InvalidArgumentError(
             f"{NO_SUCH_NODE} {name!r}; there are {listed([each.name for each in nodes.values()])}"
         )

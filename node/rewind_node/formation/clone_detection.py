@@ -118,9 +118,7 @@ class CloneDetector:
         self._joined_us: int | None = None
         reason = state.store.node_value(COPY_KEY)
         if reason and state.log_report is None:  # A recovery takes the best log, so an outdated one does no harm.
-            raise DataDirectoryInUseError(
-                f"{reason.decode()}; if this one is right, stop the other, and see --original"
-            )
+            raise DataDirectoryInUseError(reason.decode())
 
     # This process.
 
@@ -265,6 +263,6 @@ class CloneDetector:
 def _clone_message(original: NodeInfo, clone: NodeInfo) -> str:
     return (
         f"the data directory is a copy: the node at {clone.peer_address} has that of {original.name!r} at "
-        f"{original.peer_address}, which goes on without it; to move a node, stop it, copy its directory then, and "
-        "start only the copy; for another node, start with an empty directory"
+        f"{original.peer_address}, which goes on without it; "
+        'see "A copy of a node has run" in the runbook'
     )

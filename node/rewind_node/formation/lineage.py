@@ -72,7 +72,7 @@ class Seeds:
             shown = {node: f"--split {split}" if split > 1 else "not split" for node, split in splits.items()}
             return (
                 f"the seeds' logs are split differently: {self._by_value(shown)}; restore all with the same --split, "
-                "into empty directories"
+                "into new directories"
             )
         return ""
 
@@ -114,18 +114,17 @@ class Seeds:
         if missing:
             lines.append(
                 f"no seed has a voter's intact log of {partition_list(missing)}: add a seed with rewind-node restore "
-                f"--only {_numbers(missing)}, or go on with what there is: repeat recover with --accept-loss "
-                f"{_numbers(missing)}"
+                f"--only {_numbers(missing)}, or go on with what there is: {_accepting(missing)}"
             )
         if diverged:
             lines.append(
                 f"the seeds have applied different entries in {partition_list(diverged)}: leave out the seeds with the "
-                f"wrong history, or keep the newest log: repeat recover with --accept-loss {_numbers(diverged)}"
+                f"wrong history, or keep the newest log: {_accepting(diverged)}"
             )
         if cut_off:
             lines.append(
                 f"a damaged log of {partition_list(cut_off)} is longer than every intact one: add a seed with a newer "
-                f"log or backup, or delete its later entries: repeat recover with --accept-loss {_numbers(cut_off)}"
+                f"log or backup, or delete its later entries: {_accepting(cut_off)}"
             )
         return lines
 
@@ -215,6 +214,10 @@ def _contains_applied(log: LogEnd, other: LogEnd) -> bool:
         return other.applied_digest == log.applied_digest
     terms = [term for term, start in log.term_starts if start <= other.applied]
     return not terms or terms[-1] == other.applied_term
+
+
+def _accepting(partitions: Sequence[int]) -> str:
+    return f"copy the data directories, and repeat recover with --accept-loss {_numbers(partitions)}"
 
 
 def _numbers(partitions: Sequence[int]) -> str:

@@ -36,6 +36,7 @@ SEEDS_KEY = "seeds"
 FOREIGN_GRACE_US = 3_000_000  # how long a starting node looks for its own cluster after another has answered
 CLAIM_US = 15_000_000  # a claim lasts this long; it is repeated each second, and must outlast a restart of its sender
 WARNING_TOPIC = "other clusters"
+SEE_RUNBOOK = 'see "Two clusters share an address" in the runbook'
 
 
 class BootstrapRevoked(Exception):  # noqa: N818 - no error: the node starts over
@@ -100,7 +101,7 @@ class OtherClusters:
         is_fenced = claim is not None and _is_alone(state)
         claimed = [] if claim is None else [_claimed_message(state, claim, is_fenced=is_fenced)]
         displaced = [
-            _displaced_message(state, link, member)
+            _displaced_message(link, member)
             for link in state.peers.links.values()
             if link.up and link.foreign_cluster
             for member in members_at(state, link.address)
@@ -166,23 +167,12 @@ def _is_unwritten(state: State) -> bool:
 
 def _claimed_message(state: State, claim: _Claim, *, is_fenced: bool) -> str:
     name, other = state.me.name, claim.node
+    fact = f"cluster {claim.cluster_id} also has {name} as a member, says {other.name} at {other.peer_address}"
     if is_fenced:
-        return (
-            f"appends are refused: cluster {claim.cluster_id} also has {name} as a member, so this one is probably an "
-            f"accident. Export its events, then restart {name} with an empty data directory and --seeds "
-            f"{other.peer_address}. Or, to keep both: rewind --servers {other.address} node remove {name}"
-        )
-    return (
-        f"cluster {claim.cluster_id} also has {name} as a member, says {other.name} at {other.peer_address}. If that "
-        "cluster is obsolete, stop its nodes. If this one was bootstrapped by accident, export its events and restart "
-        f"its nodes with empty data directories and --seeds {other.peer_address}"
-    )
+        return f"appends are refused: {fact}, so this one is probably an accident; {SEE_RUNBOOK}"
+    return f"{fact}; {SEE_RUNBOOK}"
 
 
-def _displaced_message(state: State, link: Link, member: NodeInfo) -> str:
-    return (
-        f"another cluster ({link.foreign_cluster}) answers at {link.address}, the address of {member.name}. "
-        f"If {member.name} lost its disk and bootstrapped by accident, export its events, then restart it with an "
-        "empty data directory "
-        f"and --seeds {state.me.peer_address}. If the machine was reused: rewind node remove {member.name}"
-    )
+def _displaced_message(link: Link, member: NodeInfo) -> str:
+    fact = f"another cluster ({link.foreign_cluster}) answers at {link.address}, the address of {member.name}"
+    return f"{fact}; {SEE_RUNBOOK}"

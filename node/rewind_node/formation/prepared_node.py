@@ -28,7 +28,8 @@ BLOCKER_LIFETIME_US = 2_500_000  # A reason to wait expires unless it is confirm
 JUST_STARTED = "{} has just started, and waits a moment for running clusters to answer"
 LEFT_BEHIND = (
     "cluster {} was recovered without this node, as cluster {}. The data here is kept: to get its events out, recover "
-    "this node alone, at other addresses. To add this machine again, start it with an empty --data-dir"
+    "this node alone, at other addresses. "
+    'To add this machine again, see "A node has lost its data" in the runbook'
 )
 
 
@@ -141,8 +142,8 @@ class PreparedNode:
         elif report.has_logs:
             raise ForeignClusterError(
                 f"the data directory has logs of cluster {source} for a new cluster, but {address} belongs to the "
-                f"running cluster {cluster_id}, which was not made from them; nothing was changed. To join that "
-                "cluster, start with an empty --data-dir; otherwise stop it, or use other addresses and --seeds"
+                f"running cluster {cluster_id}, which was not made from them; nothing was changed. Stop that "
+                "cluster, or use other addresses and --seeds; to join it, keep this directory and use another"
             )
         else:
             line = (

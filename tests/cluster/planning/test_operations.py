@@ -62,10 +62,7 @@ def test_a_node_without_which_too_few_are_left_stays():
     cluster.write(*changes)
     cluster.run(Random(1))
 
-    assert reported == (
-        "n3 cannot go: 2 nodes would be left, and partitions have 3 replicas; start another node first, or give "
-        "--replicas 1"
-    )
+    assert reported == "n3 cannot go: 2 nodes would be left, and partitions have 3 replicas; start another node first"
     assert lines == ["each will have 1 replica"]
     assert set(cluster.replicas()) == {"n1", "n2"}
     assert cluster.copies == 0

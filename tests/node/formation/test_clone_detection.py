@@ -2,12 +2,14 @@
 
 import pytest
 from msgspec import structs
-from node_cores.reverts import copied
+from node_cores.operator import becomes_well, give_up_data
+from node_cores.reverts import WITNESSED_MS, copied, write
 
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, PeerHello
 from rewind_node.formation.clone_detection import CLEAR_AGE_GAP_US, SOLE_MEMBER_DELAY_US, clear_clone_mark, is_older
 from rewind_node.network.peers import Incarnation
+from rewind_node.state.write_counts import accept_as_current
 from rewind_node.storage.base.errors import DataDirectoryInUseError
 from rewind_node.storage.log.store import Store
 
@@ -47,7 +49,7 @@ def test_a_clone_beside_its_original_exits_and_names_both(make_cluster, named, h
 
     assert clone.peer_address in reported
     assert original.peer_address in reported
-    assert "stop it, copy its directory then" in reported
+    assert 'see "A copy of a node has run" in the runbook' in reported
     assert hosts == 1 or all_reach(cluster, original.node_id)
     assert cluster.client().append("order-1", named("a"), 0)[0] == Code.OK
 
@@ -79,6 +81,32 @@ def test_an_original_that_returns_beside_its_clone_exits(cluster):
 
     assert clone.peer_address in reported
     assert clone.node is not None
+
+
+@pytest.mark.parametrize("is_forced", [False, True], ids=["given up", "with --original"])
+def test_an_original_returns_after_its_copy_has_stood_in(cluster, is_forced):
+    original = cluster.hosts[1]
+    write(cluster, "before")
+    becomes_well(cluster)
+    original.crash()
+    clone = clone_of(cluster, original, "n2")
+    clone.start()
+    write(cluster, "meanwhile")
+    becomes_well(cluster)
+    cluster.turns(WITNESSED_MS)
+    clone.crash()
+
+    if is_forced:
+        accept_as_current(Store(original.engine))
+        original.engine.commit()
+        original.start()
+    else:
+        original.start()
+        assert "is an outdated copy" in ends(cluster, original)
+        give_up_data(cluster, original)
+
+    assert becomes_well(cluster)
+    assert cluster.client().read("order-1", host=original, fresh=False) == ["before", "meanwhile"]
 
 
 def test_a_killed_node_is_back_at_once(cluster):
@@ -262,7 +290,7 @@ def test_an_operator_can_clear_the_mark_that_a_directory_is_a_clone(cluster):
     clone = clone_of(cluster, original)
     clone.start()
     ends(cluster, clone)
-    with pytest.raises(DataDirectoryInUseError, match="--original"):
+    with pytest.raises(DataDirectoryInUseError, match="is a copy"):
         clone.start()
     original.crash()
 

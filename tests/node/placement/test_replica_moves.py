@@ -3,12 +3,12 @@
 from collections import Counter
 
 import pytest
+from node_cores.operator import becomes_well, give_up_data, operate
 
 from rewind_cluster import feature_levels
-from rewind_cluster.control_records import SettingChange
+from rewind_cluster.control_records import NodeState, SettingChange
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.names import CONTROL
-from rewind_cluster.planning.operations import changes_for
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_node.exits import RemovedNodeError
@@ -16,7 +16,6 @@ from rewind_node.formation.peer_discovery import unlogged_nodes
 from rewind_node.health.status import status
 from rewind_node.network.peers import Incarnation
 from rewind_node.placement import leader_transfer, replica_lifecycle
-from rewind_node.placement.controller import current_situation
 from rewind_node.storage.base.errors import DefragmentationError
 from rewind_node.storage.base.layout import RAFT, U16
 
@@ -71,17 +70,6 @@ def append(cluster, stream, events):
         if client.append(stream, events, 0)[0] == Code.OK or client.version(stream):
             return
     raise AssertionError("no append gets through")
-
-
-def operate(cluster, verb, **arguments):
-    """Let an operator ask for something."""
-    state = cluster.await_leader(CONTROL).state
-    reported = []
-    state.control.change(
-        lambda: changes_for(verb, arguments, current_situation(state)), lambda *answer: reported.append(answer)
-    )
-    cluster.until(lambda: reported)
-    assert reported == [(Code.OK, "")]
 
 
 def test_a_fourth_node_is_given_its_share_and_the_others_delete_what_they_gave_away(elastic, named):
@@ -339,7 +327,7 @@ def test_a_replica_that_lost_its_vote_is_recreated_under_another_id(elastic, nam
     assert elastic.client().read("order-1", host=damaged, fresh=False) == ["a", "b"]
 
 
-def test_the_status_names_a_replica_that_a_corrupt_page_keeps_from_being_recreated(elastic, monkeypatch):
+def test_the_status_names_a_replica_that_a_corrupt_page_keeps_from_being_recreated(elastic, monkeypatch, named):
     def fail(*_):
         raise DamagedError("a page is damaged")
 
@@ -347,6 +335,7 @@ def test_the_status_names_a_replica_that_a_corrupt_page_keeps_from_being_recreat
         raise DefragmentationError("table node is corrupt")
 
     other, damaged, _ = elastic.hosts
+    append(elastic, "order-1", named("kept"))
     elastic.turns(1000)
     damaged.state.store.engine.delete(RAFT, [U16.pack(1)])
     damaged.state.store.commit()
@@ -358,16 +347,46 @@ def test_the_status_names_a_replica_that_a_corrupt_page_keeps_from_being_recreat
     (line,) = elastic.until(lambda: [each for each in status(other.state)["attention"] if "page" in each], 60_000)
 
     assert "its old replica of partition 1 cannot be deleted" in line
-    assert line.endswith("stop it when its other partitions have moved")
+    assert line.endswith('see "A replica cannot be repaired" in the runbook')
     assert 1 not in damaged.state.replicas
 
-    knock(elastic, "n4")
-    operate(elastic, "node remove", node="n2")
-    elastic.until(lambda: all("n2" not in voters(elastic, partition) for partition in (2, 3)))
-    damaged.crash()
-    elastic.until(lambda: damaged.node_id in other.state.map.removed, 60_000)
+    monkeypatch.undo()
+    give_up_data(elastic, damaged)
 
-    assert all(voters(elastic, partition) == {"n1", "n3", "n4"} for partition in range(4))
+    assert elastic.client().read("order-1", host=damaged, fresh=False) == ["kept"]
+
+
+def test_a_node_whose_replica_of_partition_0_has_lost_its_vote_is_given_up(elastic, named):
+    other, damaged, _ = elastic.hosts
+    append(elastic, "order-1", named("kept"))
+    damaged.state.store.engine.delete(RAFT, [U16.pack(CONTROL)])
+    damaged.state.store.commit()
+    damaged.crash()
+    damaged.start()
+    elastic.until(lambda: "must be replaced under a new ID" in str(status(other.state)["attention"]))
+
+    give_up_data(elastic, damaged)
+
+    assert elastic.client().read("order-1", host=damaged, fresh=False) == ["kept"]
+
+
+def test_the_replacement_of_a_disk_that_was_merely_not_mounted_is_cancelled(elastic, named):
+    other, host, third = elastic.hosts
+    append(elastic, "order-1", named("kept"))
+    becomes_well(elastic)
+    disk, node_id = host.engine, host.node_id
+    host.wipe(), host.start()
+    elastic.until(lambda: other.state.map.state(node_id) is NodeState.LEAVING)
+
+    host.crash()
+    host.engine, host.node_id = disk, node_id
+    host.start()
+    elastic.turns(1000)
+    operate(elastic, "node undrain", node="n2")
+
+    assert becomes_well(elastic)
+    assert elastic.until(lambda: set(other.state.map.nodes) == {other.node_id, node_id, third.node_id}, 60_000)
+    assert elastic.client().read("order-1", host=host, fresh=False) == ["kept"]
 
 
 def test_a_node_that_stays_down_is_replaced_and_exits_when_it_returns(elastic):
@@ -381,8 +400,11 @@ def test_a_node_that_stays_down_is_replaced_and_exits_when_it_returns(elastic):
     elastic.until(lambda: gone.node_id in elastic.await_leader(CONTROL).state.map.removed, 60_000)
     gone.start()
 
-    with pytest.raises(RemovedNodeError, match=r"stop it for good .* only then delete its data"):
+    with pytest.raises(RemovedNodeError, match=r'stop it .* to use the machine again, see "A node has lost its data"'):
         elastic.turns(5000)
+    gone.crash()
+    give_up_data(elastic, gone)
+    assert gone.node_id in elastic.await_leader(CONTROL).state.map.nodes
 
 
 def test_new_nodes_and_old_ones_find_a_leader_of_partition_0_that_they_have_not_heard_of(elastic):

@@ -6,35 +6,19 @@ import shutil
 import subprocess
 from datetime import UTC, datetime
 from itertools import count
-from signal import SIGCONT, SIGSTOP
 
 import pytest
 from real_nodes.cluster import WAIT_MAX_S, eventually
 from real_nodes.guides import block, holds, shell_environment
 from real_nodes.keyed_cluster import command
+from real_nodes.runbook import RUNBOOK, STREAMS, append, give_up_data, put_back, run, script, stored, take_snapshot
 from real_nodes.shell import run_script
 
-import rewind
 from rewind_node.tools.local.demo import free_port_base
 
 pytestmark = pytest.mark.processes
 
-RUNBOOK = "operate/runbook.md"
 WITNESSED_S = 4  # the two seconds of the guarantee, on a busy machine
-STREAMS = [f"order-{number}" for number in range(8)]
-
-
-def script(title, cluster, node, **words):
-    """Return a block for a node, with values in place of its addresses and its capitalized words."""
-    text = block(RUNBOOK, "bash", f"reverted: {title}").replace("a.example:7070", cluster.servers)
-    text = text.replace("/var/lib/rewind", str(node.directory)).replace("~/", f"{node.directory.parent}/")
-    for word, value in words.items():
-        text = re.sub(rf"\b{word}\b", str(value), text)
-    return text
-
-
-def run(*arguments, **words):
-    return run_script(script(*arguments, **words))
 
 
 def shows(node, title):
@@ -46,21 +30,12 @@ def shows(node, title):
         return all(holds(seen[0], line) for line in lines)
 
     eventually(has_lines, f"the status shows {lines}")
-    ids, times = zip(*re.findall(r"--cluster (\w+) --snapshot-time (\S+)", seen[0]), strict=True)
+    return named_values(seen[0])
+
+
+def named_values(text):
+    ids, times = zip(*re.findall(r"--cluster (\w+) --snapshot-time (\S+)", text), strict=True)
     return {"ID": ids[0], "TIME": min(times)}
-
-
-def append(cluster, kind):
-    with rewind.connect(cluster.url, timeout=WAIT_MAX_S) as store:
-        for stream in STREAMS:
-            store.append(stream, rewind.NewEvent(kind, b""))
-
-
-def stored(cluster):
-    """Return the types in the streams, which must all have the same."""
-    with rewind.connect(cluster.url, timeout=WAIT_MAX_S) as store:
-        (types,) = {tuple(event.type for event in store.read(stream)) for stream in STREAMS}
-    return types
 
 
 def append_witnessed(cluster, kind, witness):
@@ -72,19 +47,6 @@ def append_witnessed(cluster, kind, witness):
     append(cluster, kind)
     until = seconds_up() + WITNESSED_S
     eventually(lambda: seconds_up() >= until, "the witness has heard of the appends")
-
-
-def take_snapshot(cluster, node):
-    cluster.signal(node, SIGSTOP)
-    shutil.copytree(node.directory, node.directory.with_suffix(".snapshot"))
-    cluster.signal(node, SIGCONT)
-
-
-def put_back(cluster, node):
-    cluster.kill(node)
-    node.process = None
-    shutil.rmtree(node.directory)
-    node.directory.with_suffix(".snapshot").rename(node.directory)
 
 
 def go_back(cluster, *nodes):
@@ -104,22 +66,24 @@ def test_one_node_rejoins_by_itself(cluster):
     cluster.start_node(n2)
     shows(n1, "status with one node outdated")
 
-    assert "all is well" in run("wait", cluster, n1)
+    assert "all is well" in run("reverted: wait", cluster, n1)
     assert stored(cluster) == ("Old", "New")
     assert cluster.status_of(n2)["node_id"] != before
     assert {path.name for path in n2.directory.iterdir()} == {"lock", "shard-0"}
 
 
-def test_a_node_whose_data_is_behind_a_link_waits_and_says_why(cluster):
+def test_a_node_whose_data_is_behind_a_link_says_so_and_is_given_up(cluster):
     n1, n2, _ = cluster.nodes
     go_back(cluster, n2)
     (n2.directory / "shard-0").symlink_to((n2.directory / "shard-0").rename(n2.directory.with_suffix(".disk")))
 
     cluster.start_node(n2)
 
-    line = "shard-0 is a link: stop it, and start it with an empty directory"
+    line = 'shard-0 is a link: see "A node has lost its data" in the runbook'
     eventually(lambda: line in str(cluster.status_of(n1)["attention"]), f"the status says {line!r}")
     assert (n2.directory / "shard-0" / "data.mdb").is_file()
+    give_up_data(cluster, n2)
+    assert stored(cluster) == ("Old", "New")
 
 
 def test_most_nodes_are_recovered_with_every_event(cluster):
@@ -130,11 +94,49 @@ def test_most_nodes_are_recovered_with_every_event(cluster):
     words = shows(n1, "status with most nodes outdated")
     cluster.stop()
     for node in cluster.nodes:
-        run("recover", cluster, node, **words)
+        run("reverted: recover", cluster, node, **words)
     cluster.serve()
 
-    assert "all is well" in run("wait", cluster, n1)
+    assert "all is well" in run("reverted: wait", cluster, n1)
     assert stored(cluster) == ("Old", "New")
+
+
+@pytest.mark.parametrize("first", [1, 0], ids=["most nodes", "all nodes"])
+def test_a_revert_is_undone_with_all_newer_disks_together(cluster, first):
+    reverted = cluster.nodes[first:]
+    go_back(cluster, *reverted)
+    cluster.start()
+    if first:
+        shows(cluster.nodes[0], "status with most nodes outdated")
+    else:
+        cluster.wait_serving()
+
+    cluster.stop()
+    for node in reverted:
+        node.directory.rename(node.directory.with_suffix(".snapshot"))
+        node.directory.with_suffix(".newer").rename(node.directory)
+    cluster.start()
+
+    assert "all is well" in run("reverted: wait", cluster, cluster.nodes[0])
+    assert stored(cluster) == ("Old", "New")
+
+
+def test_snapshots_at_new_addresses_name_the_values_for_a_recovery_without_a_lost_node(cluster, make_cluster):
+    n1, n2, n3 = cluster.nodes
+    go_back(cluster, n2)
+    cluster.stop()
+    shutil.rmtree(n3.directory)
+    moved = make_cluster(2)  # It has the same directories, other addresses, and n3 is not among its seeds.
+
+    moved.start()
+    assert moved.nodes[1].process.wait(WAIT_MAX_S) == 4
+    words = named_values(moved.nodes[1].last_log_line())
+    moved.stop()
+    for node in n1, n2:
+        run_script(script("reverted: recover", moved, node, **words).rstrip() + " --lost n3")
+    moved.serve()
+
+    assert stored(moved) == ("Old", "New")
 
 
 def test_all_nodes_are_recovered_from_snapshots_of_different_moments(cluster):
@@ -150,14 +152,14 @@ def test_all_nodes_are_recovered_from_snapshots_of_different_moments(cluster):
 
     cluster.stop()
     for node in cluster.nodes:
-        run("recover", cluster, node, **words)
+        run("reverted: recover", cluster, node, **words)
     cluster.serve()
 
-    assert "all is well" in run("wait", cluster, cluster.nodes[0])
+    assert "all is well" in run("reverted: wait", cluster, cluster.nodes[0])
     assert stored(cluster) == ("Old", "After n1", "After n2")
 
 
-def test_the_events_of_a_first_history_are_exported_and_the_second_goes_on(cluster):
+def a_holder_returns(cluster):
     n1, n2, n3 = cluster.nodes
     n3.stop()
     go_back(cluster, n2)
@@ -166,23 +168,43 @@ def test_the_events_of_a_first_history_are_exported_and_the_second_goes_on(clust
     append(cluster, "Second")
     cluster.start_node(n1)
 
-    words = shows(n3, "status with two histories")
+    return shows(n3, "status with two histories")
+
+
+def a_newer_disk_is_put_in(cluster):
+    """Let all nodes go back and run on, and then give n1 its newer disk. All stop, so none is known to diverge."""
+    n1, _, n3 = cluster.nodes
+    go_back(cluster, *cluster.nodes)
+    append_witnessed(cluster.serve(), "Second", n3)
+    n1.stop()
+    shutil.rmtree(n1.directory)
+    n1.directory.with_suffix(".newer").rename(n1.directory)
+    cluster.start_node(n1)
+    eventually(lambda: str(cluster.status_of(n3)).count("--snapshot-time") >= 3, "all nodes are outdated")
+    return named_values(" ".join(cluster.status_of(n3)["attention"]))
+
+
+@pytest.mark.parametrize("begin", [a_holder_returns, a_newer_disk_is_put_in])
+def test_the_events_of_a_first_history_are_exported_and_the_second_goes_on(cluster, begin):
+    n1 = cluster.nodes[0]
+    words = begin(cluster)
+
     cluster.stop()
     ports = dict(zip(("7170", "7171", "7172"), count(free_port_base(1)), strict=False))
-    start_alone = script("start alone", cluster, n1, **words, **ports)
+    start_alone = script("reverted: start alone", cluster, n1, **words, **ports)
     start_alone = start_alone.replace("rewind-node run", "exec rewind-node run")
     with subprocess.Popen(["/bin/bash", "-e", "-c", start_alone], env=shell_environment()) as alone:
         try:
             asking = ("--servers", f"127.0.0.1:{ports['7170']}", "status", "--wait")
             assert command(*asking).code == 0
-            run("export", cluster, n1, **words, **ports)
+            run("reverted: export", cluster, n1, **words, **ports)
         finally:
             alone.terminate()
     for node in cluster.nodes:
-        run("recover without n1", cluster, node, **words)
+        run("reverted: recover without n1", cluster, node, **words)
     cluster.serve()
 
     exported = map(json.loads, (n1.directory.parent / "first-history.jsonl").read_text().splitlines())
     assert sorted(event["stream"] for event in exported if event.get("type") == "New") == STREAMS
-    assert "all is well" in run("wait", cluster, n1)
+    assert "all is well" in run("reverted: wait", cluster, n1)
     assert stored(cluster) == ("Old", "Second")

@@ -2,7 +2,7 @@
 
 import pytest
 from real_nodes.cluster import eventually
-from real_nodes.keyed_cluster import KeyedCluster
+from real_nodes.keyed_cluster import KeyedCluster, key_command
 
 pytestmark = pytest.mark.processes
 
@@ -26,3 +26,17 @@ def test_a_moved_data_directory_and_a_broken_configuration_need_attention(tmp_pa
         config.write_text('log-level = "debug"\n')
         eventually(lambda: attention() == "", "all is well again")
         assert cluster.terminate(node) == 0
+
+
+def test_nodes_that_have_lost_their_secret_are_restarted_all_at_once(tmp_path):
+    with KeyedCluster(tmp_path) as cluster:
+        cluster.serve().wait_secure()
+        cluster.admin("append", "a", "--type", "T", "--data", "kept")
+        key_command(tmp_path / "other.key").replace(cluster.key)
+        eventually(lambda: "or restart all nodes at once" in str(cluster.status()["security"]), "the status says so")
+
+        cluster.stop()
+        cluster.start()
+
+        assert "all is well" in cluster.admin("status", "--wait")
+        assert "kept" in cluster.admin("read", "a")

@@ -195,8 +195,7 @@ def _check_preparation(job: Job, installed: Installed) -> None:
         raise JobError(f"replicas: the cluster runs again, so remove the values of `{kind}` before you scale it")
     if (last := max(installed.claims, default=0)) >= release.replicas:
         raise JobError(
-            f"{kind}: replicas={release.replicas} would leave out the volume data-{release.name}-{last}: raise "
-            "replicas, or delete that claim if its data is lost"
+            f"{kind}: replicas={release.replicas} would leave out the volume data-{release.name}-{last}: raise replicas"
         )
 
 

@@ -39,4 +39,4 @@ class Listing(Clusters):
     def check_descendants(self, cluster_id: str, restored_us: int, warn: Callable[[str], None]) -> None:
         """Raise `UsageError` if there is a `newer_descendant`."""
         if descendant := self.newer_descendant(cluster_id, restored_us, warn):
-            raise UsageError(f"{descendant}: restore that one into an empty directory, or give --force")
+            raise UsageError(f"{descendant}: restore that one into a new directory, or give --force")

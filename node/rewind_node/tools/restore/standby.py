@@ -76,7 +76,7 @@ class Standby:
         if found := listing.newer_descendant(
             restored.source_cluster, restored.until_us, lambda text: self._warn("possible descendant", text)
         ):
-            self._warn("descendant", f"this standby is left behind: {found}. Follow that one in an empty directory")
+            self._warn("descendant", f"this standby is left behind: {found}. Follow that one in a new directory")
         self._restorer.reload(self._read_keys(), listing)
         self._listed_s = self._clock_s()
         self._pause_s = min(max(QUIET_S, PAUSE_PER_LISTING * (self._listed_s - began_s)), RELOAD_INTERVAL_S)

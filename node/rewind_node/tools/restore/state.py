@@ -165,7 +165,7 @@ def check_split(store: Store, split: int) -> None:
         earlier = prepared.restore.split
         raise UsageError(
             f"the data directory holds a restore {f'with --split {earlier}' if earlier > 1 else 'without --split'}, "
-            "which cannot be changed: repeat that to go on, or restore into an empty directory"
+            "which cannot be changed: repeat that to go on, or restore into a new directory"
         )
 
 
@@ -176,7 +176,7 @@ def _occupied(store: Store, contents: str) -> ForeignClusterError:
         count = read_progress(store).events or sum(_count_events(store, each) for each in store.partitions())
         events = f"{count:,} event{'' if count == 1 else 's'}"
     return ForeignClusterError(
-        f"the data directory holds {contents}, with {events}, and is left as it is: restore into an empty directory"
+        f"the data directory holds {contents}, with {events}, and is left as it is: restore into a new directory"
     )
 
 

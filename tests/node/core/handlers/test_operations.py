@@ -101,9 +101,8 @@ def test_what_cannot_be_done_is_refused_with_what_is_missing(make_cluster: Any) 
 
     assert isinstance(answer, Failed)
     assert answer.code == Code.INVALID
-    assert answer.text == (
-        "n3 cannot go: 2 nodes would be left, and partitions have 3 replicas; start another node first, or give "
-        "--replicas 1"
+    assert (
+        answer.text == "n3 cannot go: 2 nodes would be left, and partitions have 3 replicas; start another node first"
     )
 
 

@@ -332,7 +332,7 @@ def test_a_restore_on_the_new_volume_of_a_sole_seed_neither_joins_nor_bootstraps
     site.restore(n1, backup)
     n1.start()
 
-    assert "start with an empty --data-dir" in site.exit_of(n1, ForeignClusterError)
+    assert "keep this directory and use another" in site.exit_of(n1, ForeignClusterError)
 
 
 @pytest.mark.slow
@@ -393,5 +393,5 @@ def test_a_copy_of_the_survivor_that_is_put_back_later_does_not_become_a_second_
     site.recover(n1, lost=("n2", "n3"))  # An init container that is still in place does this.
     n1.start()
 
-    assert "start with an empty --data-dir" in site.exit_of(n1, ForeignClusterError)
+    assert "keep this directory and use another" in site.exit_of(n1, ForeignClusterError)
     assert site.read("order") == ["a", "b", "c"]

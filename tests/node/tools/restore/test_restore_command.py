@@ -333,6 +333,18 @@ def test_a_standby_whose_cluster_was_replaced_says_so_and_is_refused(site, desce
     site.assert_restored(site.names[-1].time_us)
 
 
+def test_a_standby_that_was_left_behind_starts_over_in_a_new_directory(site, descendant, monkeypatch):
+    (warning,) = follow(site, monkeypatch, 30, {7: lambda: descendant.grow_backup(1)})
+    assert "Follow that one in a new directory" in warning
+
+    site.data, site.history = site.home / "new", descendant
+    assert follow(site, monkeypatch, 3, {}) == []
+    until_us = descendant.grow_backup(1)[-1].time_us
+    site.result("--cluster", descendant.cluster_id, "--until", shown_time(until_us))
+
+    site.assert_restored(until_us)
+
+
 def test_verify_and_list_warn_of_a_backup_that_a_restore_would_refuse(site, descendant, capsys):
     def warnings(verb, *flags):
         assert program.run(["backup", verb, str(site.url), *flags]) == 0

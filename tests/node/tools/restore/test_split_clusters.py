@@ -313,7 +313,7 @@ def test_seeds_that_are_split_differently_do_not_bootstrap_and_say_why(site):
     assert not any(host.state.cluster_id for host in cluster.hosts)
     assert (
         "the seeds' logs are split differently: --split 2 (n1), --split 4 (n2), not split (n3); restore all with the "
-        "same --split, into empty directories"
+        "same --split, into new directories"
     ) in "\n".join(reasons_not_ready(cluster.hosts[0].state))
 
 

@@ -19,6 +19,7 @@
     ├── OutcomeUnknown         an append that may or may not have been written
     ├── DeadlineExceeded       a read that got no answer in time: try again        (retriable)
     ├── ProtocolError          a node violated the protocol
+    │   └── EventsLost         disks have gone back in time, and a running reader has seen events that were lost
     └── Closed                 the store has been closed, or belongs to another process
 
 `retriable` says whether it is always safe to repeat the same call. After `OutcomeUnknown` that depends on the call.
@@ -248,6 +249,13 @@ class DeadlineExceeded(RewindError):  # noqa: N818
 
 class ProtocolError(RewindError):
     """A node violated the protocol, or supports no protocol version that this client knows."""
+
+
+class EventsLost(ProtocolError):  # noqa: N818
+    """A running reader has seen events that the cluster has lost, because disks were put back to snapshots.
+
+    New events get the positions of the lost ones. So do not resume from a checkpoint before the cluster is recovered.
+    """
 
 
 class Closed(RewindError):  # noqa: N818

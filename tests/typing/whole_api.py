@@ -368,7 +368,13 @@ def failing(store: Store) -> str:
         assert_type(error.retriable, bool)
     except (rewind.OutcomeUnknown, rewind.CrossPartition, rewind.InvalidArgument, rewind.TooLarge) as error:
         return str(error)
-    except (rewind.ContextNotFound, rewind.AccessDenied, rewind.ProtocolError, rewind.Closed) as error:
+    except (
+        rewind.ContextNotFound,
+        rewind.AccessDenied,
+        rewind.EventsLost,
+        rewind.ProtocolError,
+        rewind.Closed,
+    ) as error:
         return str(error)
     except rewind.RewindError as error:
         return str(error)

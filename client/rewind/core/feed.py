@@ -13,6 +13,9 @@ a position, see `rewind.core.reading.seek`. It waits for a position that does no
 A feed guarantees that the ranges it delivers are contiguous. It rejects a range that leaves a gap, overlaps, does not
 match the filter or cannot be decoded, and then resubscribes after `through`, the last position that it delivered.
 
+A feed names the last event that it has seen when it resubscribes, see `rewind.core.base.seen`. The replica compares
+that before it sends later events.
+
 Credit-based flow control bounds memory: a node sends at most one *window* of bytes beyond what was reported as
 consumed. Resubscribing opens a new window, so a feed does that only when half of the old one is free. It therefore
 holds at most one and a half windows, plus the one row of events by which a node may exceed a window. A feed that has
@@ -30,6 +33,7 @@ from rewind.core.base.request_types import FRESH, get_position
 from rewind.core.base.requests import Request
 from rewind.core.base.retrying import Backoff
 from rewind.core.base.rows import EventList, Filter, Rows, accept_rows
+from rewind.core.base.seen import Seen
 from rewind.core.reading.rereader import CopyLease
 from rewind.core.reading.seek import Seek, SeekResult
 from rewind.errors import InvalidArgument, RewindError
@@ -146,6 +150,7 @@ class SubscriptionState:
         # A subscription may start at a position that does not exist yet. This has such partitions' newest positions.
         self.ahead: dict[int, int] = {}
         self.newest: dict[int, int] = {}  # each partition's newest position at the start, if it was requested
+        self.seen: dict[int, Seen] = {}  # by partition. A group's member keeps it from one claim to the next.
         self.may_share = False  # whether shared feeds may serve it, which needs a `ReceiveBuffer` as consumer
         self.is_shared_feed = False
         self.ordered = False  # its partitions are merged, see `rewind.core.order`
@@ -193,6 +198,7 @@ class PartitionFeed:
         self.refused_us: dict[str, int] = {}  # when each node, by its ID, first refused the feed as overloaded
         newest = subscription.newest.get(partition)
         self.is_live = newest is not None and newest - after <= LIVE_LAG_EVENTS
+        subscription.seen.setdefault(partition, Seen(min(after, newest or 0)))
         self.any_replica_until_us = 0  # until then it does not prefer the leader, which was crowded or has failed it
         self.needs_credit = True  # the replica may be waiting for credit; the consumer's thread reads this too
         self._lease = NO_LEASE
@@ -214,8 +220,13 @@ class PartitionFeed:
     def known(self) -> int:
         """The highest position that is known to exist: a replica that has less is behind."""
         if self.through == self.subscription.positions[self.partition]:  # The start position may not exist yet.
-            return self.subscription.ahead.get(self.partition, self.through)
-        return self.through
+            return max(self.subscription.ahead.get(self.partition, self.through), self.seen.position)
+        return max(self.through, self.seen.position)
+
+    @property
+    def seen(self) -> Seen:
+        """The furthest position that the reader has passed, of those that a replica has had."""
+        return self.subscription.seen[self.partition]
 
     @property
     def has_room(self) -> bool:
@@ -257,6 +268,8 @@ class PartitionFeed:
             prefix=event_filter.prefix,
             window_bytes=self._window,
             query=event_filter.query,
+            seen_position=self.seen.position,
+            seen_timestamp=self.seen.timestamp,
         )
         connection.send(now_us, CLIENT_CODEC.encode(subscribe))
 
@@ -318,6 +331,10 @@ class PartitionFeed:
             )
         self.received_us = now_us
         self.replica_position = message.position
+        # At the same position, a timestamp replaces an unknown one.
+        seen = Seen(min(message.position, message.through), message.through_timestamp)
+        if seen > subscription.seen[partition]:
+            subscription.seen[partition] = seen
         self.was_served = True
         self.refused_us.clear()
         self._renew_lease(message, now_us)

@@ -14,6 +14,7 @@ partition, see `rewind.core.receiving.fanout`.
 
 A replica can also be responsive and yet lag forever. So a feed that is idle, or gets live events from a follower,
 regularly asks the partition's leader for the newest position, and leaves a replica that does not reach it.
+A feed whose replica is behind asks at once. If the leader is behind too, events were lost, and the subscription fails.
 """
 
 import logging
@@ -26,6 +27,7 @@ from rewind.core.base.request_types import FRESH, get_position
 from rewind.core.base.requests import FINAL_ERRORS, Request
 from rewind.core.base.retrying import WARN_AFTER_US, WARN_AGAIN_US
 from rewind.core.base.rows import EventList
+from rewind.core.base.seen import events_lost
 from rewind.core.feed import HEALTHY_AFTER_US, Batch, PartitionFeed, Producer, SubscriptionState
 from rewind.core.order.cuts import Cuts
 from rewind.core.order.watermark import Watermark
@@ -381,7 +383,9 @@ class Subscriptions:
             return
         final = FINAL_ERRORS.get(message.code)
         reason = message.text or (Code(message.code).name.lower() if message.code in set(Code) else str(message.code))
-        if final is not None:
+        if message.code == Code.EVENTS_LOST:
+            self._fail_as_lost(feed)
+        elif final is not None:
             self.fail(feed.subscription, final(f"{feed.description}: {reason}"))
         elif message.code == Code.OVERLOADED and self._is_refused_by_all(feed, connection, now_us):
             advice = "close other subscriptions or groups, or add nodes"
@@ -391,6 +395,9 @@ class Subscriptions:
             )
         else:
             self._resubscribe(feed, reason, now_us)
+
+    def _fail_as_lost(self, feed: PartitionFeed) -> None:
+        self.fail(feed.subscription, events_lost("the subscription", feed.partition, feed.seen.position))
 
     def _is_refused_by_all(self, feed: PartitionFeed, connection: Connection, now_us: int) -> bool:
         """Record that a node has refused a feed as overloaded, and return whether to give up.
@@ -424,6 +431,8 @@ class Subscriptions:
             feed.behind_us = 0
         elif not feed.behind_us:
             feed.behind_us = now_us
+            if feed.probe is None and message.position < feed.seen.position:
+                self._probe(feed, now_us)
         elif now_us - feed.behind_us >= LAG_TIMEOUT_US:
             self._resubscribe(feed, f"it is at position {message.position} and behind", now_us)
         if message.crowded and feed.connection is not None and not feed.subscription.from_leaders:
@@ -517,12 +526,18 @@ class Subscriptions:
     def _probe(self, feed: PartitionFeed, now_us: int) -> None:
         probe = get_position(feed.subscription.origin, feed.partition, FRESH, PROBE_TIMEOUT_US)
         feed.start_probe(probe, now_us)
-        probe.on_done = partial(self._probe_answered, feed)
+        probe.on_done = partial(self._probe_answered, feed, feed.seen.position)
         self._submit(probe, now_us)
 
-    def _probe_answered(self, feed: PartitionFeed, request: Request) -> None:
+    def _probe_answered(self, feed: PartitionFeed, seen: int, request: Request) -> None:
+        """Handle the leader's position. It is linearizable, so it covers the position `seen` before the request."""
         feed.probe = None
-        if request.error is None and request.result > feed.through:
+        if request.error is not None:
+            if feed.replica_position < seen:  # The leader that it has asked may be of a history that is lost.
+                self._routing.doubt_leader(feed.partition)
+        elif request.result < seen and feed.subscription in self.active:
+            self._fail_as_lost(feed)
+        elif request.result > feed.through:
             if feed.probed_us - feed.moved_us >= IDLE_CHECK_US and feed.is_starved:
                 feed.expected = (request.result, request.sent_us)
             else:  # The time counts from the answer, because a busy leader's position is newer than the request.

@@ -59,6 +59,7 @@ class Code(IntEnum):
     EVENTS_DELETED = 24  # final: the version after the expected one is deleted or erased, so a retry cannot be matched
     CONDITION_FAILED = 25  # final: an event matches the append's condition
     UNDECIDED = 26  # final for this sequence number: the leader could not finish checking the condition
+    EVENTS_LOST = 27  # final: the position that a reader has seen last holds an event with another timestamp
 
 
 class Limit(StrEnum):

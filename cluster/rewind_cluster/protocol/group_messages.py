@@ -232,6 +232,8 @@ class SettleGroup:
     deadline_us: int
     waits: Waits | None = None  # only once a reply has shown that the cluster has feature level `V0_3`
     may_wait: bool = False  # no delivery waits for the reply, so the leader may delay it by up to `SETTLE_TICK_US`
+    seen_position: int = 0  # These two are as in `Subscribe`. Outcomes of lost events must not settle new ones.
+    seen_timestamp: int = 0
 
 
 @message(CLIENT_CODEC, 65)

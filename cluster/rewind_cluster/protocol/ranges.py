@@ -46,6 +46,8 @@ class Subscribe:
 
     `subscription` is a number that the connection has not used. `types` filters by event type and `prefix` by stream
     name; None and "" match all. At most `window_bytes` are sent and not yet consumed, or one row if that is larger.
+    `seen_position` and `seen_timestamp` name an event that the reader was sent earlier. If the replica has another one
+    there, it sends nothing beyond it, and ends the subscription with `EVENTS_LOST`. Nodes before 0.9.0 ignore them.
     """
 
     subscription: int
@@ -56,6 +58,8 @@ class Subscribe:
     prefix: str
     window_bytes: int
     query: QueryRows | None = None  # It replaces `types`, from feature level 6 on.
+    seen_position: int = 0
+    seen_timestamp: int = 0  # 0 if it is not known
 
 
 @message(CLIENT_CODEC, 25)
@@ -72,6 +76,7 @@ class EventsAre:
     changes whenever events of the context in this partition are erased, deleted or expire. `crowded` asks the client to
     choose among all replicas, because this leader spends most of its pushes on this partition.
     `congested`, from 0.5.0 on: events are held back until the client has read what waits on this connection.
+    `through_timestamp`, from 0.9.0 on, is exactly that of position `through`, or 0 if the replica cannot tell.
     """
 
     subscription: int
@@ -86,6 +91,7 @@ class EventsAre:
     deletions: int = 0
     crowded: bool = False
     congested: bool = False
+    through_timestamp: int = 0
 
 
 @message(CLIENT_CODEC, 26)

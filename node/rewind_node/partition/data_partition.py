@@ -50,6 +50,7 @@ from rewind_node.storage.base.page_cache import WAITING
 
 # An index checkpoint begins this often, or sooner under heavy load. That bounds the entries to reapply after a restart.
 CHECKPOINT_INTERVAL_US = 10_000_000
+ANOTHER_EVENT = "another event has the position that the reader has seen last"  # the text of `Code.EVENTS_LOST`
 PAGED_READS = ReadStream, ReadAll, ListStreams, GetMarks  # Their large replies wait while a client is congested.
 LISTEN_US = 10_000_000  # how long after a read a follower asks for immediate commit notifications
 # A leader counts as up to date as of this long ago if a majority has answered since. That is five default heartbeats.
@@ -311,6 +312,14 @@ class DataPartition(Replica):
         """Return a context's newest position, or 0 if that has to be read from the disk."""
         position = self.store.engine.cache.attempt((self, context), self.index.position, context)
         return 0 if position is WAITING else position
+
+    def exact_timestamp_at(self, context: int, position: int) -> int:
+        """Return the timestamp of a position, or 0 if it is not known. Raises `DamagedError`."""
+        return self._ranges.exact_timestamp_at(self.index, context, position)
+
+    def contradicts(self, context: int, position: int, timestamp: int) -> bool:
+        """Return whether a position is known to have another timestamp. Raises `DamagedError`."""
+        return self.exact_timestamp_at(context, position) not in (0, timestamp)
 
     def read_range(
         self, context: int, after: int, selection: Selection, limits: Limits, *, reverse: bool = False

@@ -129,7 +129,10 @@ def test_an_overtaken_group_is_reported_and_stays_stopped_unless_it_skips(clicks
 
     until(lambda: any(f"stats of context {clicks.name} lags" in line for line in store.status()["attention"]))
     for _ in range(2):
-        with pytest.raises(EventsDeleted, match="rewind group reset stats"), store.group("stats") as group:
+        with (
+            pytest.raises(EventsDeleted, match="to go on without them, give skip_expired=True"),
+            store.group("stats") as group,
+        ):
             list(group)
     with store.group("stats", skip_expired=True) as group:
         assert positions(each.event for each in itertools.islice(group, 4) if each.ack()) == [4, 4, 5, 5]

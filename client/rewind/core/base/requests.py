@@ -14,6 +14,7 @@ from rewind.errors import (
     Closed,
     ContextNotFound,
     DeadlineExceeded,
+    EventsLost,
     InvalidArgument,
     OutcomeUnknown,
     ProtocolError,
@@ -54,6 +55,7 @@ FINAL_ERRORS: dict[int, type[RewindError]] = {
     Code.FENCED: Unavailable,
     Code.HELD: Unavailable,
     Code.GROUP_NOT_FOUND: InvalidArgument,
+    Code.EVENTS_LOST: EventsLost,
 }
 
 

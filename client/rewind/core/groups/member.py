@@ -21,6 +21,7 @@ from rewind.advice import Advice, advised
 from rewind.core.base.requests import FINAL_ERRORS, Request
 from rewind.core.base.retrying import WARN_AGAIN_US, FailureLog
 from rewind.core.base.rows import Filter
+from rewind.core.base.seen import Seen, check_seen, events_lost, shows_loss
 from rewind.core.feed import Batch, SubscriptionState
 from rewind.core.groups import requests
 from rewind.core.groups.claim import ClaimState, ClaimTerms, HeldEvent, PartitionClaim
@@ -30,7 +31,7 @@ from rewind.core.groups.requests import MemberSpec
 from rewind.core.groups.window import OPEN_BYTES_MAX, BacklogGap
 from rewind.core.reading.rereader import CopyLease, Missing, Rereader
 from rewind.core.subscriptions import Subscriptions
-from rewind.errors import EventsDeleted, RewindError
+from rewind.errors import EventsDeleted, EventsLost, RewindError
 from rewind_cluster.deletion.erasure import COPY_AGE_MAX_US
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.group_messages import GROUP_HEARTBEAT_US, Backlog, ClaimIs, SettledIs
@@ -72,7 +73,9 @@ class LocalMember:
         self._claiming: dict[int, int] = {}  # the partitions being claimed, and since when
         self._claim_after_us: dict[int, int] = {}
         self._claim_subscriptions: dict[PartitionClaim, SubscriptionState] = {}
+        self._seen: dict[int, Seen] = {}  # by partition; it outlasts claims
         self._pending: set[Request] = set()
+        self._checks: set[Request] = set()  # the pending requests of `check_seen`
         self._evicted_reads: set[Request] = set()  # the pending requests that read evicted events
         self._read_after_us = 0  # the earliest retry after a failed read of evicted events
         self._is_heartbeat_pending = False
@@ -143,7 +146,9 @@ class LocalMember:
         code = None if request.error is None or request.last_refusal is None else request.last_refusal.code
         # A read of one parked or evicted event, which is answered with `AllIs`, is retried whatever its error.
         can_end_member = request.answer is not AllIs
-        if can_end_member and code in FINAL_ERRORS and code not in TRANSIENT_CODES:
+        if self._shows_loss(request, code):
+            self.end_as_lost(request.partition)
+        elif can_end_member and code in FINAL_ERRORS and code not in TRANSIENT_CODES:
             self.end(request.error)
         elif self._is_overtaken(request):
             self.end_overtaken(request.partition)
@@ -154,6 +159,13 @@ class LocalMember:
                     claim.process_at(0)
             self._flush_log()
         self.due_us = 0
+
+    def _shows_loss(self, request: Request, code: int | None) -> bool:
+        """Return whether a report or a check shows that the cluster has lost events which this member has seen."""
+        if request in self._checks:
+            self._checks.remove(request)
+            return shows_loss(request)
+        return request.answer is SettledIs and code in (Code.EVENTS_LOST, Code.BEYOND_HEAD)
 
     def _is_overtaken(self, request: Request) -> bool:
         """Return whether retention has overtaken the member: evicted events have expired, and it may not skip them."""
@@ -170,10 +182,14 @@ class LocalMember:
     def end_overtaken(self, partition: int) -> None:
         """End with an error, because events of a partition expired before the group had settled them."""
         problem = (
-            f"{self._description}: events of partition {partition} expired before they were processed: move the "
-            f"group on with `rewind group reset {self.group} --to start` in its context, or give"
+            f"{self._description}: events of partition {partition} expired before they were processed: to go on "
+            "without them, give"
         )
         self.end(advised(EventsDeleted(problem), Advice("skip_expired=True", "--skip-expired", "skip_expired=true")))
+
+    def end_as_lost(self, partition: int) -> None:
+        """End with an error, because the cluster has lost events of a partition that this member has seen."""
+        self.end(events_lost(f"this member of {self._description}", partition, self._seen[partition].position))
 
     def _begin(self, request: Request, accept: Callable[[Request], None], now_us: int) -> None:
         self._pending.add(request)
@@ -265,6 +281,7 @@ class LocalMember:
         claim = PartitionClaim(granted, terms, self._on_consumed, rereader)
         claim.align_reports(self._subscriptions.leader_clock_offset_us(partition))
         self.deliveries.claims[partition] = claim
+        self._seen.setdefault(partition, Seen())
         if spec.broker is not None:
             claim.set_suspended(True)
             spec.broker.granted(claim)
@@ -318,7 +335,7 @@ class LocalMember:
             subscription = SubscriptionState(
                 self._spec.origin, {claim.partition: claim.scanned}, self._spec.event_filter, len(self._spec.starts)
             )
-            subscription.skip_expired = self._spec.skip_expired
+            subscription.skip_expired, subscription.seen = self._spec.skip_expired, self._seen
             subscription.consumer = _ClaimConsumer(self, claim)
             self._claim_subscriptions[claim] = subscription
             self._subscriptions.add(subscription, now_us)
@@ -332,6 +349,10 @@ class LocalMember:
         self._unsubscribe(claim)
         self.deliveries.drop(claim)
         self._failure_log.forget(claim.partition)
+        # A revert may have ended the claim before its feed has noticed, and another member may get the next one.
+        if not self.has_ended and not self.leaving and (seen := self._seen[claim.partition]).position:
+            self._checks.add(request := check_seen(self._spec.origin, claim.partition, seen, READ_TIMEOUT_US))
+            self._begin(request, lambda _: None, self.deliveries.clock())
 
     def _check_full(self, claim: PartitionClaim, now_us: int) -> None:
         """Record a failure, for the log, while the window has been full without progress for `FULL_US`."""
@@ -344,7 +365,8 @@ class LocalMember:
     def _settle(self, claim: PartitionClaim, now_us: int) -> None:
         """Send a claim's next report. A stopped claim's last report releases it, and from then on it counts as lost."""
         report = claim.begin_report(now_us)
-        request = requests.settle(self._spec, claim, report, release=claim.state is ClaimState.RELEASING)
+        seen = self._seen[claim.partition]
+        request = requests.settle(self._spec, claim, report, seen, release=claim.state is ClaimState.RELEASING)
         self._begin(request, partial(self._settled, claim), now_us)
 
     def _settled(self, claim: PartitionClaim, request: Request) -> None:
@@ -369,7 +391,7 @@ class LocalMember:
         for refused in claim.report_confirmed(settled, requested_us):
             self._log(
                 logging.WARNING,
-                "%s: no room to park position %d of partition %d, so its stream waits; replay or discard some: "
+                "%s: no room to park position %d of partition %d, so its stream waits; replay some: "
                 "of this group or, if it has few, of the others in that partition, whatever their context",
                 self._description, refused.position, claim.partition,
             )  # fmt: skip
@@ -451,6 +473,8 @@ class _ClaimConsumer:
         """Fail the member: if no node will serve this partition, none will serve the others."""
         if isinstance(error, EventsDeleted):
             self._member.end_overtaken(self._claim.partition)
+        elif isinstance(error, EventsLost):
+            self._member.end_as_lost(self._claim.partition)
         elif error is not None:
             self._member.end(error)
 

@@ -10,6 +10,7 @@ from typing import Any, Protocol
 from rewind.core.base.request_types import FRESH, ContextRange, ReadConsistency, StreamChunk, read_range
 from rewind.core.base.requests import Request, RequestTarget
 from rewind.core.base.rows import Filter
+from rewind.core.base.seen import Seen
 from rewind.core.feed import Batch, StartPosition
 from rewind.core.groups.claim import PartitionClaim
 from rewind.core.groups.report import ACK_INTERVAL_US, Report, encodable
@@ -153,7 +154,7 @@ def claim(spec: MemberSpec, partition: int) -> Request:
     return _to_leader(text, CLAIM_TIMEOUT_US, make, ClaimIs, accept, partition)
 
 
-def settle(spec: MemberSpec, partition_claim: PartitionClaim, report: Report, *, release: bool) -> Request:
+def settle(spec: MemberSpec, partition_claim: PartitionClaim, report: Report, seen: Seen, *, release: bool) -> Request:
     """Return a request that sends a report. Its result is a `SettledIs`."""
     partition = partition_claim.partition
 
@@ -172,6 +173,8 @@ def settle(spec: MemberSpec, partition_claim: PartitionClaim, report: Report, *,
             deadline_us=deadline_us,
             waits=report.waits,
             may_wait=report.may_wait and not release,
+            seen_position=seen.position,
+            seen_timestamp=seen.timestamp,
         )
 
     def accept(message: SettledIs, _: Frames) -> SettledIs:

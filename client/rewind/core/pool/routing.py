@@ -83,6 +83,10 @@ class Routing:
         self._leaders[partition] = leader
         return True
 
+    def doubt_leader(self, partition: int) -> None:
+        """Let the next report replace a partition's leader, whatever its term. Terms fall if disks go back in time."""
+        self._leaders[partition] = Leader(0, self.leader(partition).node_id)
+
     def learn_map(self, message: MapIs, reported_by: str) -> list[int]:
         """Apply a map and return the partitions whose leader changed, or raise `ProtocolError`."""
         if message.index > self.index:

@@ -25,6 +25,7 @@ from typing import Protocol
 from rewind.core.base.request_types import FRESH, ReadConsistency, get_position
 from rewind.core.base.requests import Request
 from rewind.core.base.rows import EventList, Filter, Rows
+from rewind.core.base.seen import Seen
 from rewind.core.feed import MESSAGE_BYTES, NO_LEASE, Batch, SubscriptionState
 from rewind.core.reading.rereader import CopyLease
 from rewind.core.receiving.cursors import READ_TIMEOUT_US, batch_size, first_cursor
@@ -386,6 +387,7 @@ class SharedFeed:
             source.origin, positions, Filter(None, source.prefix), from_leaders=source.from_leaders
         )
         self.upstream.window = first.subscription.window
+        self.upstream.seen[source.partition] = Seen(self._through)
         self.upstream.consumer, self.upstream.is_shared_feed = self, True
         self._host.add(self.upstream, now_us)
 

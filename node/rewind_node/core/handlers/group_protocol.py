@@ -1,10 +1,9 @@
 """Consumer group requests: validation, and dispatch to the partition's leader."""
 
 from collections.abc import Callable, Collection, Sized
-from typing import TYPE_CHECKING
 
 from rewind_cluster.cluster_map import ContextInfo
-from rewind_cluster.errors import InvalidArgumentError, TooLargeError
+from rewind_cluster.errors import DamagedError, InvalidArgumentError, TooLargeError
 from rewind_cluster.names import PARTITIONS_MAX, slot
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.group_messages import (
@@ -33,13 +32,12 @@ from rewind_cluster.protocol.group_messages import (
     check_group_name,
 )
 from rewind_node.network.clients import Client
+from rewind_node.partition.data_partition import ANOTHER_EVENT, DataPartition
 from rewind_node.partition.deletion.contexts import missing_context_error
 from rewind_node.partition.groups.group_requests import GroupRequestHandler
 from rewind_node.partition.read_queue import PendingRead
 from rewind_node.state import State
-
-if TYPE_CHECKING:
-    from rewind_node.partition.data_partition import DataPartition
+from rewind_node.storage.base.page_cache import WAITING
 
 GroupRequest = (
     AttendGroup | ClaimGroup | SettleGroup | ResetGroup | DeleteGroup | ReplayParked | ListGroups | ListParked
@@ -58,7 +56,7 @@ class GroupProtocol:
         self._state = state
         self._fail = fail
 
-    def handle(self, client: Client, message: GroupRequest, replica: "DataPartition") -> None:
+    def handle(self, client: Client, message: GroupRequest, replica: DataPartition) -> None:
         """Pass a request to the replica's group handler, which only a leader has, or refuse it."""
         state = self._state
         handler = replica.group_handler
@@ -95,7 +93,7 @@ class GroupProtocol:
         return self._state.cluster_map.partitions
 
     def _dispatch(
-        self, client: Client, message: GroupRequest, replica: "DataPartition", handler: GroupRequestHandler
+        self, client: Client, message: GroupRequest, replica: DataPartition, handler: GroupRequestHandler
     ) -> None:
         match message:
             case AttendGroup():
@@ -103,7 +101,10 @@ class GroupProtocol:
             case ClaimGroup():
                 handler.claim(client, message)
             case SettleGroup():
-                handler.settle(client, message)
+                if refusal := self._compare_history(message, replica, handler):
+                    self._fail(client, message.request, *refusal, message.partition)
+                else:
+                    handler.settle(client, message)
             case ResetGroup():
                 handler.reset(client, message)
             case DeleteGroup():
@@ -115,13 +116,39 @@ class GroupProtocol:
             case ListParked():
                 self._read(client, message, replica, lambda: handler.list_parked(client, message))
 
+    def _compare_history(
+        self, message: SettleGroup, replica: DataPartition, handler: GroupRequestHandler
+    ) -> tuple[Code, str] | None:
+        """Return the refusal for an owner that has seen another history. A leader compares each claim once.
+
+        A claim outlasts a revert of the disks, and its outcomes would then settle the events that have replaced theirs.
+        """
+        key, seen = (message.context, message.group), (message.seen_position, message.seen_timestamp)
+        is_compared = handler.compared.get(key) == message.epoch
+        if is_compared or not message.seen_timestamp or replica.index.groups.find(*key) is None:
+            return None
+
+        def compare() -> tuple[Code, str] | None:
+            if replica.contradicts(message.context, *seen):
+                return Code.EVENTS_LOST, ANOTHER_EVENT
+            if message.seen_position <= replica.index.position(message.context):
+                handler.compared[key] = message.epoch
+            return None
+
+        try:
+            refusal = self._state.store.engine.cache.attempt((handler, key), compare)
+        except DamagedError as error:
+            replica.quarantine(str(error))
+            return Code.DAMAGED, "this replica is under repair; ask another"
+        return (Code.NOT_READY, "an event is being read from the disk; ask again") if refusal is WAITING else refusal
+
     def _context_partitions(self, number: int) -> Collection[int]:
         """Return a context's partitions, which each of its groups divides among its members."""
         partition = self._state.cluster_map.contexts[number].partition
         return self._state.cluster_map.partitions if partition is None else (partition,)
 
     def _read(
-        self, client: Client, message: ListGroups | ListParked, replica: "DataPartition", serve: Callable[[], None]
+        self, client: Client, message: ListGroups | ListParked, replica: DataPartition, serve: Callable[[], None]
     ) -> None:
         """Delay an operator's read until this replica has confirmed that it still leads."""
 

@@ -11,6 +11,7 @@ Invariants:
 * A turn does bounded work: first for caught-up subscriptions with new events, then for those that are catching up,
   round robin. Both queues keep their order into the next turn.
 * A subscription whose next events are not in the page cache leaves its queue until they have come.
+* A subscriber that has seen an event of another history gets nothing beyond that event's position.
 * A subscriber gets a heartbeat every second, or the end of its subscription with the reason.
 * A subscriber that has caught up returns credit only in large steps. So it gets a heartbeat at once when its credit
   does not cover a new event.
@@ -36,7 +37,7 @@ from rewind_cluster.raft.messages import NOBODY
 from rewind_node.core.handlers.levels import query_refusal
 from rewind_node.network.clients import Client
 from rewind_node.partition.applied.snapshots import INCOMPLETE
-from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.data_partition import ANOTHER_EVENT, DataPartition
 from rewind_node.partition.deletion.contexts import DELETED, missing_context_error
 from rewind_node.partition.reads.range_reader import Limits, Range
 from rewind_node.partition.reads.selection import Selection
@@ -95,9 +96,11 @@ class Subscription:
         "partition",
         "queued",
         "reported",
+        "seen",
         "selection",
         "sent_us",
         "through",
+        "through_timestamp",
     )
 
     def __init__(self, client: Client, message: Subscribe, selection: Selection) -> None:
@@ -109,6 +112,9 @@ class Subscription:
         self.is_wide = bool(message.query and selection.query and selection.query.name_count > LIVE_NAMES_MAX)
         self.through = self.reported = message.after
         self.last_timestamp = 0  # the timestamp of the event at `through`, until that is reported
+        self.through_timestamp = 0  # the same, but never an estimate, and kept for heartbeats
+        # The position and timestamp of the event that the client has seen last, until they are compared with the log.
+        self.seen = (message.seen_position, message.seen_timestamp) if message.seen_timestamp else None
         self.deleted = 0  # the number of missing events between `reported` and `through`
         self.queued = False  # whether it is in a queue to be served, paused, or waiting for the disk
         self.is_paused = False  # whether it has waited for a congested connection since it was last served
@@ -136,7 +142,7 @@ class Subscription:
         """Return the header of the next message, and charge the message to the window."""
         message = EventsAre(
             self.number, self.reported, self.through, position, clock, self.last_timestamp, expired, self.deleted,
-            *status,
+            *status, self.through_timestamp,
         )  # fmt: skip
         self.is_behind = self.through < position
         self.reported, self.last_timestamp, self.deleted = self.through, 0, 0
@@ -330,7 +336,8 @@ class Subscriptions:
                         continue
                     if subscription.context not in positions:
                         positions[subscription.context] = self._position(subscription)
-                    if subscription.through < positions[subscription.context]:
+                    position = positions[subscription.context]
+                    if subscription.through < position or (subscription.seen and subscription.seen[0] <= position):
                         self._queue(self._catching_up if subscription.is_wide else self._live, subscription)
 
     def _queue(self, queue: deque[Subscription], subscription: Subscription) -> None:
@@ -375,6 +382,10 @@ class Subscriptions:
         if found is WAITING:
             subscription.queued, self._reading[subscription] = True, None
             return PUSH_COST_MAX
+        if found is None:
+            self._remove(subscription)
+            self._send_ended(subscription.client, subscription.number, Code.EVENTS_LOST, ANOTHER_EVENT)
+            return PUSH_COST_MIN
         position = replica.index.position(subscription.context)
         if found.is_blocked or found.after < found.expired:
             self._serve_missing(subscription, replica, found)
@@ -386,9 +397,13 @@ class Subscriptions:
             self._queue(self._catching_up, subscription)
         return max(found.cost, PUSH_COST_MIN)
 
-    def _read(self, subscription: Subscription, replica: DataPartition, credit: int) -> Range:
-        """Return a subscription's next range."""
+    def _read(self, subscription: Subscription, replica: DataPartition, credit: int) -> Range | None:
+        """Return a subscription's next range, or None if its client has seen an event that was lost."""
         position, skips_missing = replica.index.position(subscription.context), subscription.client.knows_deletions
+        if subscription.seen is not None and subscription.seen[0] <= position:
+            if replica.contradicts(subscription.context, *subscription.seen):
+                return None
+            subscription.seen = None
         wanted = replica, subscription.context, subscription.through, subscription.selection, skips_missing
         if self._last_read is not None and self._last_read[0] == wanted and len(self._last_read[1].rows) <= credit:
             return self._last_read[1]
@@ -396,6 +411,10 @@ class Subscriptions:
         bytes_max = min(credit, PUSH_BYTES_MAX)
         limits = Limits(APPEND_EVENTS_MAX, bytes_max, PUSH_COST_MAX, first_bytes_max, skips_missing, may_be_short=True)
         found = replica.read_range(subscription.context, subscription.through, subscription.selection, limits)
+        is_exact = found.last_timestamp and not found.deleted and subscription.selection.query is None
+        found.through_timestamp = (
+            found.last_timestamp if is_exact else replica.exact_timestamp_at(subscription.context, found.through)
+        )
         if found.through == position:
             self._last_read = wanted, found
         return found
@@ -419,7 +438,7 @@ class Subscriptions:
             self._send_ended(subscription.client, subscription.number, *DELETED)
         elif not found.is_blocked:
             subscription.through, subscription.last_timestamp = found.through, found.last_timestamp
-            subscription.deleted = found.deleted
+            subscription.deleted, subscription.through_timestamp = found.deleted, found.through_timestamp
             self._send_heartbeat(subscription, found.expired)
         elif subscription.idle:  # Otherwise the client would discard the events that it has not consumed yet.
             self._remove(subscription)
@@ -430,7 +449,7 @@ class Subscriptions:
 
     def _send(self, subscription: Subscription, replica: DataPartition, found: Range, position: int) -> None:
         state = self._state
-        subscription.through = found.through
+        subscription.through, subscription.through_timestamp = found.through, found.through_timestamp
         subscription.deleted += found.deleted
         subscription.last_timestamp = found.last_timestamp or subscription.last_timestamp
         if found.rows:

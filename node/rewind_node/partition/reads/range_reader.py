@@ -79,6 +79,7 @@ class Range:
     after: int
     through: int
     last_timestamp: int = 0  # the timestamp of the last event examined, matching or not
+    through_timestamp: int = 0  # For subscriptions: exactly that of position `through`, or 0 if it is not known.
     rows: bytearray = field(default_factory=bytearray)  # packed `EventRow`s, one after the other
     row_count: int = 0
     events: int = 0
@@ -303,6 +304,15 @@ class RangeReader:
         row = _row_of(index, context, position)
         first_position, timestamp = self._store.entry_position_and_timestamp(index.partition, row.index)
         return timestamp + position - first_position if first_position else timestamp  # A gap has no positions.
+
+    def exact_timestamp_at(self, index: EventIndex, context: int, position: int) -> int:
+        """Return the timestamp of a position, or 0 if it is not reached, has expired, or lies in a gap."""
+        watermark = index.deletions.watermark(context)
+        if watermark.deleted_at or not watermark.position < position <= index.position(context):
+            return 0
+        row = _row_of(index, context, position)
+        first_position, timestamp = self._store.entry_position_and_timestamp(index.partition, row.index)
+        return timestamp + position - first_position if first_position else 0
 
     def has_event(self, index: EventIndex, context: int, position: int) -> bool:
         """Return whether readers get an event at a position."""

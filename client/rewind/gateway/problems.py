@@ -25,6 +25,7 @@ STATUS_BY_ERROR: dict[type, HTTPStatus] = {
     errors.ConditionFailed: HTTPStatus.CONFLICT,
     errors.StaleMark: HTTPStatus.CONFLICT,
     errors.EventsDeleted: HTTPStatus.GONE,
+    errors.EventsLost: HTTPStatus.GONE,
     errors.TooLarge: HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
     errors.Unavailable: HTTPStatus.SERVICE_UNAVAILABLE,
     errors.Overloaded: HTTPStatus.SERVICE_UNAVAILABLE,

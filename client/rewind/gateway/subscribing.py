@@ -25,6 +25,7 @@ from rewind.engine.cancellation import wait_for_all
 from rewind.engine.clock import time_limit_s
 from rewind.errors import InvalidArgument, Overloaded, Unavailable
 from rewind.gateway.connections import connection_of
+from rewind.gateway.last_seen import LastSeen
 from rewind.gateway.limits import MB, Limits, Quota
 from rewind.gateway.memory import STALL_S, Account, Memory
 from rewind.gateway.pages import Page, PageSender
@@ -33,7 +34,7 @@ from rewind.gateway.queries import FILTER_PARAMETERS, Query, parse_version
 from rewind.tokens import parse_token
 
 PATH = "/v1/subscribe"
-PARAMETERS = ("after", "stream", *FILTER_PARAMETERS, "ordered", "skip_expired", "base64", "token_ids")
+PARAMETERS = ("after", "stream", *FILTER_PARAMETERS, "ordered", "skip_expired", "base64", "token_ids", "seen")
 HEADERS = (
     (b"content-type", b"text/event-stream; charset=utf-8"),
     (b"cache-control", b"no-store, no-transform"),
@@ -165,6 +166,8 @@ class _Subscriber:
         self._new_page = partial(Page, store, base64=query.flag("base64"), is_line=True)
         kind = _ContextCursor if query.optional("stream") is None else _StreamCursor
         self._cursor = kind(store, query, request.headers.get("last-event-id", ""))
+        self._store = store
+        self._seen = LastSeen.parse(store, query.optional("seen"))
         self._has_token_ids = query.flag("token_ids")
         self._account = Account(self, ())
         self._admitted = asyncio.Event()
@@ -175,11 +178,15 @@ class _Subscriber:
 
     async def begin(self) -> None:
         """Find the start. Unless there is room, the subscription is closed again before the nodes learn of it."""
-        subscription = await self._cursor.subscribe()
+        subscription = await self._subscribe()
         self._cursor.advance(subscription, None)
         self._account.partitions = tuple(parse_token("checkpoint", subscription.checkpoint)[1])
         self._shared.enqueue(self._account)
         self._adopt(subscription)
+
+    async def _subscribe(self) -> AsyncSubscription:
+        await self._seen.check(self._store)
+        return await self._cursor.subscribe()
 
     def _adopt(self, subscription: AsyncSubscription) -> None:
         self._subscription = subscription
@@ -221,9 +228,8 @@ class _Subscriber:
         checkpoint = self._cursor.checkpoint
         token = {"token": self._cursor.token} if self._cursor.token else {}
         message_id = self._cursor.token if self._has_token_ids and token else checkpoint
-        page.finish(
-            b"id: %b\ndata: " % message_id.encode(), b"\n\n", checkpoint=checkpoint, **token, caught_up=self._caught_up
-        )
+        fields = {"checkpoint": checkpoint, **token, **self._seen.fields, "caught_up": self._caught_up}
+        page.finish(b"id: %b\ndata: " % message_id.encode(), b"\n\n", **fields)
         self._is_writing = True
         await self._shared.sender.send(page, self._connection, self._send, self._on_piece)
         self._is_writing = False
@@ -271,7 +277,7 @@ class _Subscriber:
                 async with time_limit_s(wait_s):
                     await self._admitted.wait()
         if self._admitted.is_set():
-            self._adopt(await self._cursor.subscribe())
+            self._adopt(await self._subscribe())
 
     async def _poll(self, subscription: AsyncSubscription, wait_s: float) -> Page | None:
         """Return a page if events come in time, and advance the cursor. A suspension may close the subscription."""
@@ -279,9 +285,11 @@ class _Subscriber:
         if first := await subscription.poll(1, wait_s):
             page = self._new_page()
             page.add(first[0])
+            self._seen.add(first[0])
             buffered, size_max = SubscriptionControl(subscription).buffered(), self._limits.message_bytes
             while page.size < size_max and (event := next(buffered, None)) is not None:
                 page.add(event)
+                self._seen.add(event)
         self._cursor.advance(subscription, page)
         self._caught_up |= subscription.caught_up
         if page is not None:

@@ -124,3 +124,15 @@ def test_a_stream_is_resumed_by_the_token_of_a_page(caller, store):
 
     with caller.subscribe(stream="s", after=page["token"]) as subscription:
         assert [event["data"] for event in subscription.events(1)] == [2]
+
+
+def test_seen_passes_after_its_event_is_deleted_and_a_malformed_one_is_refused_at_once(caller, store):
+    caller.append("s")
+    with caller.subscribe() as subscription:
+        seen = next(page["seen"] for page in iter(subscription.page, None) if page["events"])
+    store.delete_stream("s")
+    cluster_and_context = seen.rpartition("/")[0]
+
+    assert caller.subscribe_status(seen=seen) == 200
+    for wrong in "x", "@1", f"{seen}x", f"{cluster_and_context}/999:1@1", f"{cluster_and_context}/1:1,2:1@1":
+        assert caller.subscribe_status(seen=wrong) == caller.post("/v1/poll", {}, group="g", seen=wrong).status == 400

@@ -19,6 +19,7 @@ from rewind.core.feed import Batch
 from rewind.core.groups.claim import HeldEvent, PartitionClaim
 from rewind.engine.clock import time_limit_s
 from rewind.errors import Overloaded, Unavailable
+from rewind.gateway.last_seen import LastSeen
 from rewind.gateway.limits import KIB, MB
 from rewind.gateway.memory import Account
 from rewind.gateway.polls.leases import Scope, Source
@@ -40,10 +41,17 @@ class Membership:
     revoke_timeout_us = (LEASE_MAX_S + 1) * 1_000_000  # A revoked partition is released with its last lease.
 
     def __init__(
-        self, group: AsyncGroup, caller: Caller, scope: Scope, max_attempts: int, subscribers: Subscribers
+        self,
+        group: AsyncGroup,
+        caller: Caller,
+        scope: Scope,
+        max_attempts: int,
+        subscribers: Subscribers,
+        seen: LastSeen,
     ) -> None:
         self.control = GroupControl(group, self)
         self.source = Source(scope, self.control.deliveries, max_attempts)
+        self.seen = seen
         self.poll_count = 0
         self.used_s = self.polled_s = time.monotonic()
         self._group = group

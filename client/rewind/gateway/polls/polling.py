@@ -16,9 +16,10 @@ from rewind.aio.store import AsyncStore
 from rewind.arguments import check_group
 from rewind.core.groups.claim import HeldEvent
 from rewind.engine.clock import now_us, time_limit_s
-from rewind.errors import InvalidArgument, Overloaded, Unavailable
+from rewind.errors import EventsLost, InvalidArgument, Overloaded, Unavailable
 from rewind.gateway.bodies import parse_body
 from rewind.gateway.event_json import encode
+from rewind.gateway.last_seen import LastSeen
 from rewind.gateway.limits import Limits, Quota
 from rewind.gateway.pages import Page
 from rewind.gateway.polls.leases import Leases, Scope
@@ -30,7 +31,19 @@ from rewind.gateway.subscribing import Subscribers, disconnected, until_first_en
 from rewind_cluster.protocol.group_messages import ATTEMPTS_MAX
 
 PATH = "/v1/poll"
-PARAMETERS = ("group", "limit", "wait", "lease", "max_attempts", "after", "type", "prefix", "skip_expired", "base64")
+PARAMETERS = (
+    "group",
+    "limit",
+    "wait",
+    "lease",
+    "max_attempts",
+    "after",
+    "type",
+    "prefix",
+    "skip_expired",
+    "base64",
+    "seen",
+)
 WAIT_MAX_S = 50  # Proxies usually give up after 60 s.
 WAIT_MIN_S = 0.1  # An event may wait this long for the cluster to confirm the answer that came with the poll.
 IDLE_S = 5.0  # A membership without polls and leases ends after this time.
@@ -51,6 +64,7 @@ class Poll:
         # With a single attempt, a worker that dies would get all events of its page parked.
         self.max_attempts = query.number("max_attempts", 5, 2, ATTEMPTS_MAX)
         self.after, self.base64, self.skip_expired = query.after(), query.flag("base64"), query.flag("skip_expired")
+        self.seen = query.optional("seen")
         event_filter = query.event_filter()
         self.types, self.prefix = frozenset(event_filter["types"] or ()), event_filter["prefix"]
         self.answers: Answers | None = parse_body(body, Answers)  # It is None once they are applied.
@@ -87,6 +101,7 @@ class Polls:
             raise Unavailable("the gateway is shutting down; poll again")
         if poll.answers is not None:
             self._leases.receipts.check_gateway(poll.answers, time.monotonic())
+        await LastSeen.parse(store, poll.seen).check(store)
         membership = await self._join(store, poll)
         self._answer(poll)
         if membership is not None and not self._stopping.is_set():
@@ -103,7 +118,8 @@ class Polls:
             if (left_s := round(min(ends_s, last_s) - now_s, 3)) > 0
         }
         page = poll.page or Page(store, base64=False)
-        return page.finish(stale=poll.stale, **({"expiring": expiring} if expiring else {}))
+        seen = membership.seen.fields if membership is not None and poll.receipts else {}
+        return page.finish(stale=poll.stale, **seen, **({"expiring": expiring} if expiring else {}))
 
     def take_back(self, poll: Poll) -> None:
         """Release the events of a page that the worker has not got."""
@@ -128,6 +144,7 @@ class Polls:
             poll.receipts.append(receipt)
             poll.page = poll.page or Page(store, base64=poll.base64)  # Its age counts from its first event.
             poll.page.add(held.event, b'"receipt":"%b","attempt":%d' % (receipt.encode(), held.attempts + 1))
+            membership.seen.add(held.event)
             return poll.page.size < self._limits.page_bytes
 
         def fill() -> bool:
@@ -181,7 +198,7 @@ class Polls:
             prefix=poll.prefix,
             skip_expired=poll.skip_expired,
         )
-        return Membership(group, poll.caller, poll.scope, poll.max_attempts, self._subscribers)
+        return Membership(group, poll.caller, poll.scope, poll.max_attempts, self._subscribers, LastSeen.parse(store))
 
     def _check_admissible(self, new: Membership) -> None:
         """Refuse a membership beyond the limit, and one that would skip events which another one wants."""
@@ -220,7 +237,9 @@ class Polls:
                 if membership.poll_count or membership.source in self._leases.counts:
                     membership.used_s = now_s
                 is_idle = membership.used_s < now_s - (0 if self._stopping.is_set() else IDLE_S)
-                if is_idle or membership.has_ended:
+                # The next membership would know nothing of lost events, so this one waits for a poll to tell.
+                must_tell = isinstance(membership.control.deliveries.error, EventsLost)
+                if is_idle or (membership.has_ended and not must_tell):
                     self._leave(key, membership)
 
     async def wait_for_answers(self, timeout_s: float) -> None:

@@ -95,6 +95,11 @@ export class EventsDeleted extends RewindError {
   declare readonly checkpoint?: string;
 }
 
+/** A subscription or worker has seen events that the cluster has lost, because disks were put back to snapshots. */
+export class EventsLost extends RewindError {
+  static override readonly code = "EventsLost";
+}
+
 /** A deletion waits for consumer groups that have not processed the events. */
 export class GroupBehind extends RewindError {
   static override readonly code = "GroupBehind";

@@ -1,7 +1,7 @@
 import { DeadlineExceeded, InvalidArgument, type RewindError } from "./errors.js";
 import { type AnyEvent, type RecordedEvent, withBytes } from "./events.js";
 import type { Gateways } from "./gateways.js";
-import { isTransient, NoAnswer } from "./problems.js";
+import { isTransient, mayRefuseSeen, NoAnswer } from "./problems.js";
 import { type Filter, filterQuery } from "./reading.js";
 import { onAbort } from "./signals.js";
 import { checkDuration, pause } from "./time.js";
@@ -47,6 +47,7 @@ type Answers = Partial<Record<"ack" | "nack" | "park" | "release" | "extend", un
 interface Polled {
   events: Delivered[];
   stale: string[];
+  seen?: string;
   /** Of the leases that were not extended, those whose answers still count, and for how many seconds. */
   expiring?: Record<string, number>;
 }
@@ -69,6 +70,9 @@ export class Consumer {
   readonly #answering = new Set<Promise<void>>();
   readonly #hangUp = new AbortController();
   #onFreeSlot = () => {};
+  #seen: string | undefined;
+  /** After a failed request or a stale receipt, the gateway may have joined the group anew, and forgotten `#seen`. */
+  #wasInterrupted = false;
 
   constructor(
     private readonly gateways: Gateways,
@@ -122,14 +126,18 @@ export class Consumer {
     const { signal } = this.#settings;
     const unrouted = new Set<string>();
     for (let failures = 0; !signal?.aborted; failures++) {
-      const query = { ...this.#query, limit, wait: WAIT_S };
+      const query = { ...this.#query, limit, wait: WAIT_S, seen: this.#wasInterrupted ? this.#seen : undefined };
+      this.#wasInterrupted = false;
       const exchange = gateways.exchange({ path: "poll", query, body: "{}" }, this.#hangUp.signal);
       try {
-        const { events } = await exchange.json<Polled>(WAIT_S * 1000 + gateways.timeout);
+        const { events, seen } = await exchange.json<Polled>(WAIT_S * 1000 + gateways.timeout);
+        this.#seen = seen ?? this.#seen;
         const isBase64 = "base64" in query && query.base64;
         return { url: exchange.url, events: isBase64 ? (withBytes(events) as Delivered[]) : events };
       } catch (error) {
         if (signal?.aborted) break;
+        if (mayRefuseSeen(error, query.seen)) continue;
+        this.#wasInterrupted = true;
         if (!gateways.failOver(exchange.url, error, unrouted)) throw error;
         if (!failures) gateways.onError(error);
         await pause(failures, signal);
@@ -146,8 +154,11 @@ export class Consumer {
       try {
         const exchange = this.gateways.exchange(request, undefined, url);
         const sent = performance.now();
-        return { ...(await exchange.json<Polled>(Math.min(this.gateways.timeout, this.#settings.lease / 3))), sent };
+        const reply = await exchange.json<Polled>(Math.min(this.gateways.timeout, this.#settings.lease / 3));
+        this.#wasInterrupted ||= reply.stale.length > 0;
+        return { ...reply, sent };
       } catch (error) {
+        this.#wasInterrupted = true;
         const isGone = error instanceof NoAnswer && !error.wasSent; // Its receipts have ended with it.
         if (isGone || !isTransient(error) || performance.now() > deadline) throw error;
         // Behind a balancer, the next try may well reach the right gateway.

@@ -1,6 +1,6 @@
 import { type AnyEvent, type RecordedEvent, withBytes } from "./events.js";
 import type { Exchange, Gateways } from "./gateways.js";
-import { errorOf, NoAnswer } from "./problems.js";
+import { errorOf, mayRefuseSeen, NoAnswer } from "./problems.js";
 import { type Filter, filterQuery } from "./reading.js";
 import { pause } from "./time.js";
 
@@ -33,20 +33,23 @@ export interface Page<E extends AnyEvent = AnyEvent> {
 export async function* subscribe(gateways: Gateways, { signal, ...options }: SubscribeOptions): AsyncGenerator<Page> {
   const query = filterQuery(options);
   const unrouted = new Set<string>();
+  let lastSeen: string | undefined;
   for (let failures = 0; !signal?.aborted; ) {
-    const exchange = gateways.exchange({ path: "subscribe", query }, signal);
+    const exchange = gateways.exchange({ path: "subscribe", query: { ...query, seen: lastSeen } }, signal);
     try {
-      for await (const { token, ...page } of messages(exchange)) {
+      for await (const { token, seen, ...page } of messages(exchange)) {
         if (signal?.aborted) return;
         const checkpoint = token ?? page.checkpoint; // A stream's plain checkpoint is a version, which can recur.
         Object.assign(query, { after: checkpoint });
+        lastSeen = seen;
         if (page.events.length || page.caught_up) failures = 0;
         yield { ...page, checkpoint, events: options.bytes ? withBytes(page.events) : page.events };
       }
     } catch (error) {
       if (signal?.aborted) return;
-      if (!gateways.failOver(exchange.url, error, unrouted)) throw error;
-      if (!failures) gateways.onError(error);
+      if (mayRefuseSeen(error, lastSeen)) lastSeen = undefined;
+      else if (!gateways.failOver(exchange.url, error, unrouted)) throw error;
+      else if (!failures) gateways.onError(error);
     } finally {
       exchange.close();
     }
@@ -55,7 +58,7 @@ export async function* subscribe(gateways: Gateways, { signal, ...options }: Sub
 }
 
 /** Yields the Server-Sent Events of one response. It always ends with an error, because a subscription has no end. */
-async function* messages(exchange: Exchange): AsyncGenerator<Page & { token?: string }> {
+async function* messages(exchange: Exchange): AsyncGenerator<Page & { token?: string; seen?: string }> {
   let data = "";
   let isProblem = false;
   for await (const line of lines(exchange)) {

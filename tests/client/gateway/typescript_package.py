@@ -18,6 +18,7 @@ from gateways.guide import environment
 from gateways.running import Program, in_thread
 from real_nodes.cluster import RealCluster, eventually
 from real_nodes.keyed_cluster import KeyedCluster
+from real_nodes.runbook import STREAMS, append, put_back, take_snapshot
 
 import rewind
 from rewind.app import Codec, Commands
@@ -59,6 +60,18 @@ while (!isEnding || followed.length < written || consumed.size < written) {
 stop.abort();
 await readers;
 console.log(JSON.stringify({ written, followed }));
+"""
+AFTER_A_REVERT = """
+import { connect, EventsLost } from "rewind-eventstore";
+const store = connect({ urls: process.env.GATEWAY, timeout: 120_000, onError: () => {} });
+const show = (reader, event) => console.log(reader, event.type);
+const ends = await Promise.allSettled([
+  store.consume("all", (event) => show("group", event)),
+  (async () => {
+    for await (const page of store.subscribe()) for (const event of page.events) show("subscription", event);
+  })(),
+]);
+console.log(ends.map((end) => end.reason instanceof EventsLost).join());
 """
 COMMONJS = """
 const required = require("rewind-eventstore");
@@ -236,6 +249,27 @@ def test_commands_a_subscription_and_a_group_outlast_kills_of_gateways_and_a_nod
     assert program.wait(120) == 0
     result = json.loads(output.read_text("utf-8").splitlines()[-1])
     assert result["followed"] == list(range(1, result["written"] + 1))
+
+
+def test_readers_of_lost_events_get_the_error_from_a_gateway_that_knows_nothing(shop, cluster, start_gateway, stack):
+    (node,), gateway = cluster.nodes, start_gateway(cluster)
+    url, output = gateway.url(), shop / "revert.out"
+    (shop / "revert.js").write_text(AFTER_A_REVERT, "utf-8")
+    take_snapshot(cluster, node)
+    append(cluster, "Lost")
+    command, sink = [shutil.which("node"), "revert.js"], stack.enter_context(output.open("w"))
+    program = stack.enter_context(subprocess.Popen(command, cwd=shop, env=environment(url), stdout=sink))
+    stack.callback(program.kill)
+    eventually(lambda: output.read_text("utf-8").count("Lost") == 2 * len(STREAMS), "both readers have all events")
+
+    gateway.close()
+    put_back(cluster, node)
+    for _ in range(2):
+        append(cluster.serve(), "New")
+    start_gateway(cluster, url.removeprefix("http://")).url()
+
+    assert program.wait(120) == 0
+    assert output.read_text("utf-8").splitlines()[2 * len(STREAMS) :] == ["true,true"]
 
 
 def test_a_key_is_sent_and_its_refusals_have_their_classes(shop, stack, tmp_path):

@@ -8,8 +8,8 @@ import json
 import logging
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -23,6 +23,7 @@ from rewind.app.projections.checkpoints.base import (
     CommitRefusedError,
     LockedError,
     MemoryCheckpoint,
+    Update,
 )
 from rewind.app.projections.checkpoints.batches import batch_ends, checkpoint_before, middle
 from rewind.app.projections.checkpoints.django_orm import DjangoCheckpoint, DjangoDatabase
@@ -40,7 +41,7 @@ POLL_S = 0.1  # the longest delay in noticing `stop`, or a timer that has become
 POLL_EVENTS_MAX = 500  # Decoding this many holds an event loop for a few milliseconds.
 REBUILD_CHECK_S = 1.0  # the longest delay in noticing a rebuild
 RETRY_MAX_S = 30.0
-STALL_S = 10.0  # A lock that is held for this long while the checkpoint stands still is no ordinary batch.
+STALL_S = 10.0  # A transaction that lasts this long while the checkpoint stands still is no ordinary batch.
 HELD_BACK_S = 3.0  # A subscription that is catching up holds its last event back, usually for a second at most.
 
 
@@ -101,14 +102,37 @@ class Runner(ABC):
 
     def __init__(self, runtime: Runtime, name: str, begin: object, batch: int, **selection: Any) -> None:
         self.name = name
-        self.error: Exception | None = None
         self.is_stopping = False
+        self._error: Exception | None = None
+        self._transactions: dict[object, float] = {}  # when each open one began; `catch_up` may run beside `run`
         self._runtime = runtime
         self._checkpoint = _checkpoint_in(runtime, begin, name, json.dumps(selection, sort_keys=True))
         self._batch = batch
         self._selection = selection
         self._last_start = ""
         self._has_started = False  # whether this `run` has found or created its checkpoint
+
+    @property
+    def error(self) -> Exception | None:
+        """The last failure, or else a transaction that stands still. The runner itself is blocked in that one."""
+        open_s = now_s() - min(self._transactions.copy().values(), default=math.inf)
+        if self._error is not None or open_s < STALL_S:
+            return self._error
+        text = f"{self.name!r} has been in one transaction for {open_s:.0f} s"
+        return Unavailable(f"{text}: its connection to the database or a handler stands still, or takes that long")
+
+    @error.setter
+    def error(self, error: Exception | None) -> None:
+        self._error = error
+
+    @contextmanager
+    def _timed(self) -> Iterator[None]:
+        """Let `error` report the block if it lasts."""
+        self._transactions[key := object()] = now_s()
+        try:
+            yield
+        finally:
+            del self._transactions[key]
 
     @abstractmethod
     async def _prepare_batch(self, events: Sequence[Event], end: str) -> Apply:
@@ -139,7 +163,8 @@ class Runner(ABC):
 
     async def _start(self, *, is_again: bool) -> str:
         """Return the checkpoint to start from. Only the first start of a run may create it."""
-        start = await (self._checkpoint.read() if is_again and not self._is_loss_safe else self.prepare())
+        with self._timed():
+            start = await (self._checkpoint.read() if is_again and not self._is_loss_safe else self.prepare())
         if start is None:
             raise CheckpointLostError(self.name)
         await self._when_starting(start)
@@ -232,8 +257,9 @@ class Runner(ABC):
                         return
                     start = reached
                 elif now_s() >= check_s:
-                    if not _includes(await self._checkpoint.read(), start):
-                        return
+                    with self._timed():
+                        if not _includes(await self._checkpoint.read(), start):
+                            return
                     await self._checkpoint.purge()
                     check_s = now_s() + REBUILD_CHECK_S
                 is_busy = is_caught_up and await self._when_caught_up()
@@ -341,7 +367,7 @@ class Runner(ABC):
     async def _commit_all(self, start: str, events: Sequence[Event], end: str) -> bool:
         """Apply the events between two checkpoints. Return False if the read model is not even at `start`."""
         apply = await self._prepare_batch(events, end)
-        async with self._checkpoint.update() as update:
+        async with self._timed_update() as update:
             if (stored := update.checkpoint) != start:  # Another runner has moved it.
                 if (start and not _includes(stored, start)) or origin_of(stored) != origin_of(end):
                     return False
@@ -355,6 +381,12 @@ class Runner(ABC):
         self._forget_failure_before(end)
         await self._when_committed(events)
         return True
+
+    @asynccontextmanager
+    async def _timed_update(self) -> AsyncIterator[Update]:
+        with self._timed():
+            async with self._checkpoint.update() as update:
+                yield update
 
     async def _expired_positions(self) -> dict[int, int]:
         """Return the position up to which each partition has expired."""

@@ -243,6 +243,81 @@ def test_a_connection_that_belongs_to_one_thread_can_be_asked_for_its_progress(s
     engine.dispose()
 
 
+@pytest.mark.parametrize("stage", ["begin", "handler", "commit"])
+def test_a_runner_that_stands_still_in_its_own_transaction_says_so(store, database, make, monkeypatch, stage):
+    monkeypatch.setattr(runner, "STALL_S", 0.05)
+    answers, is_stuck = threading.Event(), threading.Event()
+
+    def wait_at(reached):
+        if reached == stage and not answers.is_set():
+            is_stuck.set()
+            assert answers.wait(WAIT_S)
+
+    @contextmanager
+    def begin():
+        wait_at("begin")
+        with database() as tx:
+            yield tx
+            wait_at("commit")
+
+    answers.set()
+    with make(lambda *given: (wait_at("handler"), record(*given)), begin) as view:
+        answers.clear()
+        token = append(store, "s", 1).token
+        until(lambda: is_stuck.is_set() and view.error)
+        error = view.error
+        answers.set()
+        view.wait_for(token, timeout=WAIT_S)
+        until(lambda: view.error is None)
+
+    assert (type(error), "has been in one transaction" in str(error)) == (Unavailable, True)
+    assert logged(database) == [("s", 1)]
+
+
+def lose_the_checkpoint(store, database, make):
+    with make() as view:
+        view.wait_for(append(store, "s", 2).token, timeout=WAIT_S)
+        execute(database, "DELETE FROM rewind_checkpoints")
+        until(lambda: view.error)
+
+
+def commit_in_a_handler(store, _database, make):
+    append(store, "s", 2)
+    make(lambda tx, *given: (record(tx, *given), tx.commit())).catch_up()
+
+
+def change_the_filter(_store, _database, make):
+    make(prefix="s").catch_up()
+
+
+def change_the_context(store, database, _make):
+    Projection(store.with_context("default"), "log", CODEC, database, record).catch_up()
+
+
+@pytest.mark.parametrize("is_rebuilt", [False, True], ids=["a new name and new tables", "a rebuild"])
+@pytest.mark.parametrize("mistake", [lose_the_checkpoint, commit_in_a_handler, change_the_filter, change_the_context])
+def test_a_read_model_that_is_built_anew_as_advised_has_each_event_once(store, database, make, mistake, is_rebuilt):
+    append(store, "s", 1)
+    make().catch_up()
+    with pytest.raises(InvalidArgument, match=base.BUILD_ANEW):
+        mistake(store, database, make)
+    before = logged(database)
+
+    def record_anew(tx, _, event):
+        tx.execute("INSERT INTO anew VALUES (?, ?)", (event.stream, event.version))
+
+    if is_rebuilt:
+        view = make(prefix="s")
+        view.rebuild(lambda tx: tx.execute("DELETE FROM log"))
+    else:
+        execute(database, "CREATE TABLE anew (stream, version)")
+        view = Projection(store, "anew", CODEC, database, record_anew, prefix="s")
+    view.catch_up()
+
+    assert (logged(database) if is_rebuilt else execute(database, "SELECT * FROM anew")) == stored(store)
+    assert is_rebuilt or logged(database) == before
+
+
 @pytest.mark.parametrize("in_memory", [False, True])
 def test_a_runner_that_waits_for_a_lock_says_so_and_can_be_stopped(
     store, database, make, monkeypatch, caplog, in_memory

@@ -17,6 +17,8 @@ from rewind.errors import InvalidArgument
 Clear = Callable[[Any], object] | None
 
 LOCK_WAIT_S = 2.0  # the longest delay in noticing `stop` while another transaction holds the checkpoint
+# A rebuild cannot be undone, and cannot bring back what came from expired or deleted events.
+BUILD_ANEW = "give it a new name and new tables, or rebuild it if all its events still exist"
 
 
 class LockedError(Exception):
@@ -33,7 +35,7 @@ class CheckpointLostError(InvalidArgument):
     def __str__(self) -> str:
         return (
             f"the checkpoint of projection {self.args[0]!r} was deleted, or the table rewind_checkpoints was dropped, "
-            "so events could take effect twice: restore it, or rebuild the projection"
+            f"so events could take effect twice: {BUILD_ANEW}"
         )
 
 
@@ -119,8 +121,7 @@ class Checkpoint(ABC):
     def _check_selection(self, stored: str) -> None:
         if stored != self._selection:
             raise InvalidArgument(
-                f"projection {self.name!r} was built with {stored}, and this one has {self._selection}: "
-                "give it a new name and new tables, or rebuild it"
+                f"projection {self.name!r} was built with {stored}, and this one has {self._selection}: {BUILD_ANEW}"
             )
 
 

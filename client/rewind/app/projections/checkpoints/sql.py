@@ -16,6 +16,7 @@ from rewind.app.base.logs import log
 from rewind.app.base.runtimes import Asyncio, Runtime, now_s, resolve
 from rewind.app.projections.checkpoints import drivers
 from rewind.app.projections.checkpoints.base import (
+    BUILD_ANEW,
     LOCK_WAIT_S,
     Checkpoint,
     CheckpointLostError,
@@ -109,8 +110,9 @@ class SqlCheckpoint(Checkpoint):
         elif not rows and not is_loss_safe and self._has_seen_row:
             log.warning(
                 "%r has lost its row in rewind_checkpoints, and starts over. Unless its tables were emptied too, it "
-                "now applies its events a second time: rebuild it",
+                "now applies its events a second time: %s",
                 self.name,
+                BUILD_ANEW,
             )
         elif not rows:
             self._report_start("has no row in rewind_checkpoints, and starts at the first event", is_harmless=True)
@@ -145,7 +147,8 @@ class SqlCheckpoint(Checkpoint):
         if not is_harmless:
             text += (
                 " in a database that has data. Ignore this at the first start. If the table was dropped or emptied, "
-                "the projections in this database now apply their events a second time: rebuild all of them"
+                "the projections in this database now apply their events a second time. "
+                f"For each of them: {BUILD_ANEW}"
             )
         log.log(logging.INFO if is_harmless else logging.WARNING, text, self.name)
 
@@ -153,9 +156,8 @@ class SqlCheckpoint(Checkpoint):
         for own, other in await self._commit(_BORROWED):
             log.warning(
                 "projection %r finds its tables in the schema %s first, but its checkpoint in %s, so it skips what a "
-                "projection of that name has applied there. Give it a new name, or run `CREATE TABLE "
-                "%s.rewind_checkpoints (LIKE %s.rewind_checkpoints INCLUDING ALL)` and rebuild it",
-                *(self.name, own, other, own, other),
+                "projection of that name has applied there. Give it a new name and new tables",
+                *(self.name, own, other),
             )
 
     async def read(self, wait_s: float = LOCK_WAIT_S) -> str | None:
@@ -228,7 +230,7 @@ class SqlCheckpoint(Checkpoint):
         if applying != own_locks:
             raise InvalidArgument(
                 f"a handler of projection {self.name!r} has committed or rolled back its transaction, so events could "
-                "take effect twice: remove that call, and rebuild the projection"
+                f"take effect twice: remove that call, and {BUILD_ANEW}"
             )
         self._check_selection(selection)
         return str(checkpoint)
@@ -299,7 +301,9 @@ class SqlCheckpoint(Checkpoint):
     async def _execute(self, tx: Any, statement: str, **values: str) -> list[Any]:
         values = {"name": self.name, "selection": self._selection, **values}
         rows = await self._send(tx, statement, values, has_rows=statement.startswith(("SELECT", "PRAGMA")))
-        return [tuple(row.values()) if isinstance(row, dict) else row for row in rows]
+        # In a database with the encoding SQL_ASCII, psycopg returns text as bytes.
+        columns = (row.values() if isinstance(row, dict) else row for row in rows)
+        return [tuple(each.decode() if isinstance(each, bytes) else each for each in row) for row in columns]
 
     async def _send(self, tx: Any, statement: str, values: Mapping[str, str], *, has_rows: bool) -> list[Any]:
         result = await drivers.send(tx, statement, values)

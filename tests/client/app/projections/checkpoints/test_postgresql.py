@@ -212,15 +212,27 @@ def test_a_copy_that_finds_the_checkpoint_of_another_schema_draws_a_warning(stor
     Projection(store, "log", CODEC, partial(psycopg.connect, server), insert).catch_up()
     admin.execute("DROP SCHEMA IF EXISTS green CASCADE; CREATE SCHEMA green")
     admin.execute("CREATE TABLE green.log (n int)" if has_copy else "CREATE TABLE green.other (n int)")
-    view = Projection(
-        store, "log", CODEC, partial(psycopg.connect, server, options="-c search_path=green,public"), insert
-    )
+    begin = partial(psycopg.connect, server, options="-c search_path=green,public")
 
-    view.catch_up()
+    Projection(store, "log", CODEC, begin, insert).catch_up()
 
     assert (len(caplog.messages), numbers(admin)) == (has_copy, [1])
     if has_copy:
-        admin.execute(caplog.text.split("`")[1])
-        view.catch_up()
+        assert "Give it a new name" in caplog.text
+        Projection(store, "green log", CODEC, begin, insert).catch_up()
         assert admin.execute("SELECT n FROM green.log").fetchall() == [(1,)]
     admin.execute("DROP SCHEMA green CASCADE")
+
+
+def test_a_database_in_the_encoding_sql_ascii_works(store, server, admin):
+    admin.execute("CREATE DATABASE bytes ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0")
+    begin = partial(psycopg.connect, server, dbname="bytes")
+    with begin() as tx:
+        tx.execute("CREATE TABLE log (n int)")
+
+    for n in 1, 2:
+        append(store, "s", n)
+        Projection(store, "log", CODEC, begin, insert).catch_up()
+
+    with begin() as tx:
+        assert numbers(tx) == [1, 2]

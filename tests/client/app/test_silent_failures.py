@@ -260,7 +260,7 @@ def test_a_read_model_from_elsewhere_is_refused_with_its_way_out(store, cluster,
     token, view = append(store, "s", 1).token, Projection(store, "log", CODEC, database, record)
 
     for call in (view.catch_up, view.run, view.__enter__, view.lag, lambda: view.wait_for(token)):
-        with pytest.raises(InvalidArgument, match=r"projection 'log' .* `rebuild`"):
+        with pytest.raises(InvalidArgument, match=r"projection 'log' .* or rebuild it"):
             call()
     view.rebuild(lambda tx: tx.execute("DELETE FROM log"))
     view.catch_up()

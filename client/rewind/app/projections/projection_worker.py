@@ -13,7 +13,7 @@ from rewind.app.base.deadline import REQUEST_MIN_S
 from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import Blocking, Runtime, now_s, resolve
 from rewind.app.codec import Codec, Tombstone
-from rewind.app.projections.checkpoints.base import LOCK_WAIT_S, Clear, LockedError
+from rewind.app.projections.checkpoints.base import BUILD_ANEW, LOCK_WAIT_S, Clear, LockedError
 from rewind.app.projections.checkpoints.drivers import first_line, is_outage
 from rewind.app.projections.checkpoints.time_limits import TimeLimits
 from rewind.app.projections.runner import Apply, ProjectionFailed, Runner, origin_of, present_checkpoint
@@ -95,7 +95,7 @@ class ProjectionWorker(Runner):
         if stored and origin_of(calls.old_tokens(None).convert("checkpoint", stored)) != calls.origin:
             raise InvalidArgument(
                 f"projection {self.name!r} was built from another cluster or context than {self._runtime.store!r}: "
-                "connect to that one, or call `rebuild` to empty the read model and build it from this one"
+                f"connect to that one. To build it from this one instead, {BUILD_ANEW}"
             )
         return stored
 
@@ -127,7 +127,7 @@ class ProjectionWorker(Runner):
                 raise
             raise EventsDeleted(
                 f"projection {self.name!r} is behind events that have expired: give it skip_expired=True to go on "
-                "without them, or rebuild it from the events that are left",
+                "without them",
                 checkpoint=error.checkpoint,
             ) from None
 

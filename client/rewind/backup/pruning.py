@@ -116,12 +116,12 @@ class Pruner:
         except WrongKeyError:
             self._warn(
                 f"chain {chain.name} is not pruned, because it cannot be compared with the cluster without its "
-                f"secret: add that to the key file, or delete the folder {chain.folder}"
+                "secret: add that to the key file"
             )
         except UnreadableFileError as error:
             self._warn(
                 f"chain {chain.name} is not pruned, because it cannot be compared with the cluster: {error}; "
-                f"make it readable, or delete the folder {chain.folder}"
+                "make it readable"
             )
         except (NewerFormatError, RepositoryError) as error:
             self._warn(f"chain {chain.name} is not pruned: {error}")

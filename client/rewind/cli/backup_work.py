@@ -267,8 +267,8 @@ def _purge(
         (printer.warn if is_gone else printer.error)(f"{path} {text}, and may hold deleted data")
     if not is_gone:
         raise BackupError(
-            f"the new backup is complete, but deleted data may be left in {repository.url}: remove what is named "
-            "above, and run `rewind backup purge`; its --ignore skips what you know to be unrelated"
+            f"the new backup is complete, but deleted data may be left in {repository.url}, in what is named above: "
+            'see "Deleted data" in the manual; `rewind backup purge --ignore` skips what you know to be unrelated'
         )
     return work.gone_before_us
 

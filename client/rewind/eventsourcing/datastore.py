@@ -93,9 +93,7 @@ class RewindDatastore:
         if context.max_age is not None or context.max_events is not None:
             raise ProgrammingError(f"context {name!r} has a retention, but the library needs all events; lift it")
         if self._ordered and not _is_ordered(store):
-            raise ProgrammingError(
-                f"context {name!r} is not ordered; delete it if it is empty, or set another REWIND_CONTEXT_PREFIX"
-            )
+            raise ProgrammingError(f"context {name!r} is not ordered; set another REWIND_CONTEXT_PREFIX")
 
 
 def _is_ordered(store: Store) -> bool:

@@ -57,6 +57,11 @@ def backup_files(repository):
     return sorted(repository.glob("*/*/[0-9]*"))
 
 
+def restored_events(repository, folder, capsys, *flags):
+    assert execute(["restore", str(repository), "--data-dir", str(folder / "restored"), "--json", *flags]) == 0
+    return json.loads(capsys.readouterr().out)["events"]
+
+
 def test_the_json_of_the_three_commands(cluster, backup, repository):
     (_, [full], _), (_, [increment], _) = (backup("run", repository, "--json") for _ in range(2))
     files = backup_files(repository)
@@ -230,7 +235,7 @@ def test_a_purge_waits_for_the_nodes_and_also_removes_what_killed_runs_have_left
 
 
 @pytest.mark.parametrize("command", ["purge", "run --full --keep 0s"])
-def test_a_purge_names_and_keeps_copies_of_old_files_and_fails(cluster, backup, repository, command):
+def test_a_purge_names_and_keeps_copies_of_old_files_and_fails(cluster, backup, repository, command, tmp_path, capsys):
     backup("run", repository)
     file = backup_files(repository)[0]
     shutil.copytree(repository / cluster.id, repository / "saved")
@@ -242,6 +247,26 @@ def test_a_purge_names_and_keeps_copies_of_old_files_and_fails(cluster, backup, 
     assert (code, "pruned" in "".join(lines + errors)) == (1, False)
     assert all(name in "".join(errors) for name in ("saved/", ".trash/", ".bak"))
     assert list(repository.glob("saved/*/*"))
+    shutil.rmtree(repository / "saved"), shutil.rmtree(repository / ".trash")
+    next(repository.rglob("*.bak")).unlink()
+    assert backup(*command.split(), repository)[0] == 0
+    assert restored_events(repository, tmp_path, capsys) == 10
+
+
+def test_the_chain_of_a_lost_key_is_deleted_by_hand_once_a_new_one_is_complete(
+    backup, repository, key, tmp_path, capsys
+):
+    backup("run", repository, "--backup-key", key)
+    (old,) = repository.glob("*/*/")
+    key.unlink()
+    assert execute(["key", str(key)]) == 0
+
+    assert backup("run", repository, "--backup-key", key, "--full")[0] == 0
+    assert [row["ok"] for row in backup("list", repository, "--json")[1]] == [True, True]
+    shutil.rmtree(old)
+
+    assert backup("verify", repository, "--backup-key", key)[0] == 0
+    assert restored_events(repository, tmp_path, capsys, "--backup-key", str(key)) == 10
 
 
 @pytest.mark.slow

@@ -233,6 +233,7 @@ def test_a_context_that_is_missing_or_not_ordered_is_reported_at_startup(factory
 
     with pytest.raises(ProgrammingError, match="not ordered"):
         factory(REWIND_CONTEXT_PREFIX="shop").application_recorder()
+    assert not factory(REWIND_CONTEXT_PREFIX="shop2").application_recorder().max_notification_id()
 
 
 def test_connections_close_with_their_factory_or_when_garbage_collected(env: dict[str, str]) -> None:

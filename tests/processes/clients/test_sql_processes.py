@@ -128,6 +128,9 @@ def test_a_copy_continues_after_a_split_unless_it_is_ahead_of_the_backup(make_cl
         continued, stale = export(new, "copy"), export(new, "ahead")
         stored = sorted((event.timestamp, event.stream, event.data.decode() or None) for event in store.read_all())
 
-    assert (continued.code, stale.code, "delete the directory" in stale.err) == (0, 1, True)
-    rows = pq.read_table(tmp_path / "copy", columns=["timestamp", "stream", "data"]).to_pylist()
-    assert sorted(tuple(row.values()) for row in rows) == stored
+    assert (continued.code, stale.code, "export into a new directory" in stale.err) == (0, 1, True)
+    assert export(new, "anew").code == 0
+    for name in "copy", "anew":
+        rows = pq.read_table(tmp_path / name, columns=["timestamp", "stream", "data"]).to_pylist()
+        assert sorted(tuple(row.values()) for row in rows) == stored
+    assert "lost" in pq.read_table(tmp_path / "ahead", columns=["stream"])["stream"].to_pylist()

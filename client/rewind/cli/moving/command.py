@@ -146,7 +146,7 @@ async def _check_context(store: AsyncStore, name: str) -> Context:
 async def _warn_of_groups(store: AsyncStore, named: set[str]) -> set[str]:
     groups = {group.name for group in await store.groups()}
     for name in sorted(groups - named):
-        _warn(f"group {name!r} takes imported events for new ones: stop it, and reset it to the last checkpoint")
+        _warn(f'group {name!r} takes imported events for new ones: stop it, and see "Cutting over" in the manual')
     return groups
 
 

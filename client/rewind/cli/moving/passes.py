@@ -90,7 +90,7 @@ class Passes:
                 raise InvalidArgument(
                     f"a row at a position from {_positions(block)[0]} to {_positions(block)[-1]} was changed or "
                     "deleted, or repeats a version; --check names its stream. An import never deletes: undo the "
-                    "change, or delete the context and start again"
+                    "change, or import into a new context"
                 )
 
     def _run_preset(self) -> dict[str, int]:

@@ -87,13 +87,14 @@ def _advising(directory: Path) -> Iterator[None]:
             else "the copy's checkpoint is stale, because the cluster was restored to an earlier state"
         )
         raise RewindError(
-            f"{cause}; delete the directory {directory}, which gets no further erasures, and export again"
+            f"{cause}; export into a new directory. {directory} gets no further erasures, and may have the only copy "
+            "of some events"
         ) from None
     except RewindError as error:
         if not any(directory.glob("day=*/*.parquet")):
             raise
         if isinstance(error, ContextNotFound):
-            advice = f"{directory} still holds the exported events: if their context was deleted, delete the directory"
+            advice = f"{directory} still holds the exported events, even if their context was deleted"
         else:
             advice = f"until an export succeeds, {directory} may still hold events that were deleted or erased"
         raise RewindError(f"{message_for('cli', error)}; {advice}") from error
@@ -168,8 +169,8 @@ class _Copy:
             raise
         except InvalidArgument as error:
             raise InvalidArgument(
-                f"{self._directory} is the copy of another context or cluster ({error}); choose another directory, and "
-                "delete this one if its context was deleted"
+                f"{self._directory} is the copy of another context or cluster ({error}); choose another directory. "
+                "This one keeps its events, even if their context was deleted"
             ) from None
         return checkpoint
 

@@ -120,7 +120,7 @@ def _exit_code(counts: Counts, error: RewindError | None, *, interrupted: bool) 
     if counts.conflicts:
         raise IncompleteError(
             f"{len(counts.conflicts)} of {counts.streams} streams hold other events and were left alone from there on; "
-            "import into another context, or remove them from the file; a file that goes on where another ends is "
+            "import into another context; a file that goes on where another ends is "
             "imported with it: rewind import FIRST SECOND" + ("; no mark was set" if counts.marks else "")
         )
     return 0

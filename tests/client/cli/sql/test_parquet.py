@@ -239,7 +239,11 @@ def test_events_that_expire_before_their_export_are_an_error(run, store, export,
 
     code, _, errors = run("export", "--parquet", copy)
 
-    assert (code, "have expired" in errors, "delete the directory" in errors) == (1, True, True)
+    assert (code, "have expired" in errors, "export into a new directory" in errors) == (1, True, True)
+    store.append("b", PLAIN)
+    assert run("export", "--parquet", new := copy.with_name("new"))[0] == 0
+    assert copied(new) == stored(store)
+    assert [row[1:3] for row in copied(copy)] == [("a", 1)], "the only copy of this event"
 
 
 def test_the_copy_of_another_context_is_refused(run, store, export, copy):

@@ -49,5 +49,5 @@ def test_the_expiry_of_exported_events_during_a_rewrite_does_not_condemn_the_cop
         patch.setattr(EventTable, "_events_of", expired)
         code, _, errors = run("export", "--parquet", tmp_path)
 
-    assert (code, "export again" in errors, "delete the directory" in errors) == (1, True, False)
+    assert (code, "export again" in errors, "a new directory" in errors) == (1, True, False)
     assert "files rewritten: 1" in run("export", "--parquet", tmp_path)[1]

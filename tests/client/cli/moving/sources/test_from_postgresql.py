@@ -4,6 +4,7 @@
 
 import json
 import os
+import re
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
@@ -11,6 +12,9 @@ from itertools import count
 import psycopg
 import pytest
 from real_nodes.cluster import eventually
+from real_nodes.keyed_cluster import command
+
+from rewind import NewEvent
 
 pytestmark = pytest.mark.slow
 
@@ -57,6 +61,18 @@ def test_a_context_with_retention_is_refused(run, store, context, source):
 
     assert "has retention" in run(*source, "--follow", code=1)
     assert not list(store.streams())
+
+
+def test_a_row_that_was_changed_after_its_copy_gets_into_a_new_context(run, store, context, database, source):
+    run(*source)
+    database.execute("update events set data = '1' where position = 0")
+    assert "a new context" in run(*source, code=1)
+
+    new = store.with_context(store.create_context(f"{context}-2", ordered=True).name)
+    run(*source, into=f"{context}-2")
+
+    assert [next(each.read("s1")).data for each in (store, new)] == [b"{}", b"1"]
+    assert len(list(new.read_all())) == len(list(store.read_all())) == 20
 
 
 def test_an_update_during_an_import_is_noticed_and_a_check_names_its_stream(run, store, database, source, before):
@@ -180,7 +196,7 @@ def test_no_error_shows_the_password(run, server, start):
     assert "hidden" not in run(start.format("hidden") + f"@/postgres?host={server.directory}", *QUERY, code=1)
 
 
-def test_an_existing_group_and_the_loss_of_order_are_named(run, store, source):
+def test_an_existing_group_and_the_loss_of_order_are_named(run, cluster, store, source):
     unordered = store.with_context("default")
     with unordered.group("mailer"):
         eventually(unordered.groups, "the group exists")
@@ -189,6 +205,11 @@ def test_an_existing_group_and_the_loss_of_order_are_named(run, store, source):
 
     assert "group 'mailer' takes imported events for new ones" in output
     assert "order across streams is not kept" in output
+    reset = ("group", "reset", "mailer", "--to", re.search(r"checkpoint:? (\S+)", output)[1])
+    assert command("--servers", cluster.url, *reset).code == 0
+    unordered.append("s1", NewEvent("New", b""))
+    with unordered.group("mailer") as group:
+        assert next(iter(group)).event.type == "New"
 
 
 def test_a_standby_can_be_copied_but_not_followed(run, server, source):

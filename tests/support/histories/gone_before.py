@@ -61,7 +61,9 @@ class GoneChecker:
         if not events:
             return
         self._world.tally["searches for deleted data"] += 1
-        hosts = [host for host in self._world.hosts if host.node_id in state.map.nodes]
+        # A disk from before a deletion brings its data back.
+        current = state.map.nodes.keys() - self._world.swapped_disks - self._world.replaced_by_copies
+        hosts = [host for host in self._world.hosts if host.node_id in current]
         disks = Counter(host.node_id for host in hosts)
         for host in hosts:
             content = _held_bytes(host) if disks[host.node_id] == 1 else b""  # The promise covers no clones.

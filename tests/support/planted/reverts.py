@@ -8,18 +8,32 @@ from simulator.plan import Plan
 from simulator.profiles import draw_plan
 
 from planted.plant import Change, Plant, Returns
+from rewind.cli import needed_data
+from rewind.cli.status import _reported_within
+from rewind.core.groups import member
+from rewind.core.pool.routing import Routing
+from rewind.core.subscriptions import Subscriptions
+from rewind_cluster.planning.planner import _Planner
 from rewind_cluster.raft import acceptance
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.raft import Raft
 from rewind_node.core.damaged_replicas import DamagedReplicas
+from rewind_node.core.handlers import subscriptions
+from rewind_node.core.handlers.group_protocol import GroupProtocol
 from rewind_node.core.handlers.peer_protocol import PeerProtocol
 from rewind_node.formation import longer_logs, other_clusters
+from rewind_node.formation.outdated_logs import OutdatedLogs
 from rewind_node.formation.revert_detection import RevertDetector
 from rewind_node.health import reverts
+from rewind_node.partition import repair
+from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.repair import Repair
+from rewind_node.placement.replica_lifecycle import ReplicaDeletion
 from rewind_node.state.write_counts import History
 
 DETECTION, DIVERGED = "node/formation/test_revert_detection.py", "node/partition/test_diverged_logs.py"
+OUTDATED, READERS = "node/formation/test_outdated_logs.py", "node/partition/test_lost_events.py"
+CHECK = "client/cli/test_needed_data.py"
 NO_WITNESS = Returns(RevertDetector.reported)
 NO_DIVERGENCE = (
     Returns(RaftLog.protect),
@@ -59,6 +73,7 @@ PLANTS = (
         "two of three do so, and the partitions lose their majority for good",
         1,
         Returns(RevertDetector._is_covered, value=True),
+        Returns(OutdatedLogs.compare, value=True),
     ),
     _plant(
         "outdated node never rejoins",
@@ -197,6 +212,206 @@ PLANTS = (
         0,
         Returns(reverts.revert_reasons, value=[]),
     ),
+    _plant(
+        "outdated logs not compared",
+        "an outdated node takes its directory for an ancestor of the present one",
+        "a newer disk with the last copy of acknowledged events is discarded",
+        1,
+        Returns(OutdatedLogs.compare, value=True),
+        Returns(OutdatedLogs.mark_longer),
+    ),
+    _plant(
+        "discard does not wait for the comparison",
+        "an outdated node asks the leaders, but discards its data without their answers",
+        "a slow answer lets the last copy of acknowledged events be discarded",
+        1,
+        Change(
+            OutdatedLogs.compare,
+            """
+            - return all(confirmed) and not state.replicas
+            + return not any(repair.diverged for repair in state.repairs.values())
+            """,
+        ),
+    ),
+    _plant(
+        "longer outdated log not reported",
+        "an outdated node waits for entries that its leader does not have yet",
+        "the status promises a rejoin for the last copy of acknowledged events",
+        0,
+        Returns(OutdatedLogs.mark_longer),
+    ),
+    _plant(
+        "comparison ends without a proof",
+        "a corrupt entry, or a leader's gap of the same term, counts as agreement",
+        "the last copy of acknowledged events is discarded",
+        1,
+        Change(
+            OutdatedLogs.received,
+            """
+            - is_proved = ours is not None and ours.index == theirs.index
+            + is_proved = True
+            """,
+        ),
+    ),
+    _plant(
+        "gap taken for another history",
+        "an outdated entry is compared with the digest of the gap that covers it",
+        "a reverted node needs an operator once the others have compacted",
+        0,
+        Change(
+            repair.are_alike,
+            """
+            - return ours.digest == theirs.digest if ours.index == theirs.index else ours.term == theirs.term
+            + return ours.digest == theirs.digest
+            """,
+        ),
+    ),
+    _plant(
+        "outdated node deletes a withdrawn replica",
+        "a replica that has moved away is deleted after its grace period, although its node is outdated",
+        "that log is never compared",
+        1,
+        Change(
+            ReplicaDeletion.poll,
+            """
+            - if self._state.write_counts.outdated is not None:
+            + if False:
+            """,
+        ),
+    ),
+    _plant(
+        "short log not repaired",
+        "a repair does not fetch the entries that a copy of the node has acknowledged",
+        "a node that is started with --original never serves partition 0 again",
+        8,
+        Change(
+            Repair.__init__,
+            """
+            - self._end = max(self._state.applied, self._state.membership_index, acknowledged) if self._state else 0
+            + self._end = max(self._state.applied, self._state.membership_index) if self._state else 0
+            """,
+        ),
+    ),
+    _plant(
+        "drained node rejoins as active",
+        "the successor of a drained, outdated node is not drained",
+        "a machine under maintenance leads partitions",
+        0,
+        Change(
+            _Planner._replace_by_same_name,
+            """
+            - drain = [StateChange(new, NodeState.DRAINED)] if stays_drained else []
+            + drain = []
+            """,
+        ),
+    ),
+    _plant(
+        "early snapshot waits for an operator",
+        "the logs that a node has created when it joins count as writes since its revert",
+        "a snapshot from before the node had joined does not rejoin",
+        0,
+        Returns(RevertDetector.loaded),
+    ),
+    _plant(
+        "leader's lower position ignored",
+        "a running subscription waits for a leader that is behind it",
+        "its reader gets no error, although events that it has seen are lost",
+        2,
+        Change(
+            Subscriptions._probe_answered,
+            """
+            - elif request.result < seen and feed.subscription in self.active:
+            + elif False:
+            """,
+        ),
+    ),
+    _plant(
+        "leader of a lost history kept",
+        "a client never believes a leader of a lower term than it has known",
+        "its readers cannot ask the leader, and get no error",
+        2,
+        Returns(Routing.doubt_leader),
+    ),
+    _plant(
+        "seen timestamp not compared",
+        "a replica serves a reader whose last position holds another event",
+        "the reader skips the events that have replaced the lost ones",
+        2,
+        Returns(DataPartition.contradicts, value=False),
+    ),
+    _plant(
+        "seen timestamp compared only with new events",
+        "a replica that was behind compares the reader's last event only when it has a later one",
+        "the reader misses the events that have replaced the lost ones for as long as the partition is idle",
+        2,
+        Change(
+            subscriptions.Subscriptions._queue_live,
+            """
+            - if subscription.through < position or (subscription.seen and subscription.seen[0] <= position):
+            + if subscription.through < position:
+            """,
+        ),
+    ),
+    _plant(
+        "outcomes of lost events accepted",
+        "a leader does not compare what the owner of a claim has seen",
+        "late acknowledgements settle the events that have replaced theirs",
+        2,
+        Returns(GroupProtocol._compare_history),
+    ),
+    _plant(
+        "dropped claim not checked",
+        "a member forgets what it has seen in a partition that another has taken",
+        "it goes on without an error",
+        2,
+        Returns(member.shows_loss, value=False),
+    ),
+    _plant(
+        "follower's lower position trusted",
+        "a subscription takes any replica that is behind for a loss",
+        "a lagging follower or a deposed leader ends a reader",
+        0,
+        Change(
+            Subscriptions._check_replica,
+            """
+            - self._probe(feed, now_us)
+            + self._fail_as_lost(feed)
+            """,
+        ),
+    ),
+    _plant(
+        "unknown timestamp taken for another",
+        "a position whose event is deleted or has expired contradicts the reader",
+        "a deletion or retention ends a reader",
+        0,
+        Change(
+            DataPartition.contradicts,
+            """
+            - return self.exact_timestamp_at(context, position) not in (0, timestamp)
+            + return self.exact_timestamp_at(context, position) != timestamp
+            """,
+        ),
+    ),
+    _plant(
+        "check counts the node itself",
+        "`status --without` counts the named nodes among those that remain",
+        "an operator gives up the only copy",
+        1,
+        Change(
+            needed_data.reasons_to_keep,
+            """
+            - others = {node["id"] for node in nodes if node["state"] == "up"} - named
+            + others = {node["id"] for node in nodes if node["state"] == "up"}
+            """,
+        ),
+    ),
+    _plant(
+        "check trusts old reports",
+        "`status --without` does not wait for reports from after its start",
+        "it counts a node that has just lost power",
+        1,
+        Returns(_reported_within, value=True),
+    ),
 )
 
 
@@ -218,8 +433,14 @@ FAMILY_OF = {
     "only applied entries protected": reverted_disks.UNWITNESSED,
     "lost events not reported": reverted_disks.UNWITNESSED,
     "corrupt replica serves no repair": scattered_damage.KIND,
+    "outdated logs not compared": reverted_disks.NEWER_DISK,
+    "short log not repaired": reverted_disks.ORIGINAL,
+    "leader's lower position ignored": reverted_disks.ALL,
+    "seen timestamp not compared": reverted_disks.ALL,
+    "follower's lower position trusted": "revert-lagging",
+    "unknown timestamp taken for another": "revert-one",
 }
-# These need an exact order of events, an older program or a snapshot of the memory.
+# These need an exact order of events, an operator, an older program or a snapshot of the memory.
 SHOWN_BY_TEST = {
     "no wait for witnesses": (DETECTION, "test_a_starting_node_waits_for_a_witness_that_is_slow_to_answer"),
     "hello without the witnessed count": (DETECTION, "test_a_witness_that_cannot_be_dialled_is_heard_by_its_hello"),
@@ -246,4 +467,44 @@ SHOWN_BY_TEST = {
         DIVERGED,
         "test_a_holder_that_crashed_before_its_checkpoint_keeps_its_log_and_says_so",
     ),
+    "discard does not wait for the comparison": (
+        OUTDATED,
+        "test_an_outdated_node_keeps_its_data_until_every_leader_has_answered",
+    ),
+    "longer outdated log not reported": (
+        OUTDATED,
+        "test_a_newer_disk_is_kept_if_it_continues_the_log_of_an_idle_leader",
+    ),
+    "comparison ends without a proof": (
+        OUTDATED,
+        "test_a_newer_disk_is_kept_although_its_end_lies_in_a_gap_of_the_same_term",
+    ),
+    "gap taken for another history": (
+        OUTDATED,
+        "test_a_reverted_node_rejoins_although_the_others_have_compacted_its_last_entries",
+    ),
+    "outdated node deletes a withdrawn replica": (
+        OUTDATED,
+        "test_an_outdated_node_does_not_delete_a_replica_that_has_moved_away",
+    ),
+    "drained node rejoins as active": (DETECTION, "test_a_drained_node_that_rejoins_stays_drained"),
+    "early snapshot waits for an operator": (
+        DETECTION,
+        "test_a_snapshot_from_before_the_node_had_joined_needs_no_operator",
+    ),
+    "outcomes of lost events accepted": (
+        READERS,
+        "test_late_acknowledgements_of_lost_events_do_not_settle_the_new_ones",
+    ),
+    "leader of a lost history kept": (
+        READERS,
+        "test_a_reader_gets_the_error_although_it_knows_a_leader_of_a_higher_term",
+    ),
+    "seen timestamp compared only with new events": (
+        READERS,
+        "test_a_replica_that_catches_up_to_exactly_the_seen_position_compares_it",
+    ),
+    "dropped claim not checked": (READERS, "test_a_member_gets_the_error_although_another_takes_its_partition_first"),
+    "check counts the node itself": (CHECK, "test_it_cannot_do_without_a_node_that_has_the_only_copy"),
+    "check trusts old reports": (CHECK, "test_a_node_that_has_just_lost_power_does_not_count"),
 }

@@ -35,7 +35,9 @@ FALSE_ALARM = "sound node is marked"
 DISCARDED_TOO_SOON = "data discarded without a majority"
 NO_REJOIN = "reverted node does not rejoin"
 LAST_COPY_LOST = "last copy overwritten"
-OF_REVERTS = (FALSE_ALARM, DISCARDED_TOO_SOON, NO_REJOIN, LAST_COPY_LOST)
+READER_NOT_TOLD = "reader of lost events gets no error"
+READER_ALARMED = "reader is told of a loss that is none"
+OF_REVERTS = (FALSE_ALARM, DISCARDED_TOO_SOON, NO_REJOIN, LAST_COPY_LOST, READER_NOT_TOLD, READER_ALARMED)
 # Of an elastic cluster.
 REPLICA_ID_TWICE = "replica ID used twice"
 WITHDRAWN_TOO_SOON = "replica withdrawn too soon"

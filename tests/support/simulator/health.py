@@ -184,7 +184,12 @@ class Health:
             self._last_commits[partition] = raft.term, raft.commit, raft.log.last_digest
             if index and world.uncompacted.of(partition).history(raft.log.last_digest, index)[0].digest != digest:
                 self._lost.setdefault(partition, Weakness(partition, f"the committed entry {index} is lost"))
-        return list(self._lost.values())
+        return [] if self._is_first_history_gone else list(self._lost.values())
+
+    @property
+    def _is_first_history_gone(self) -> bool:
+        """Whether a second history has begun, and no disk has the first. No node can know what was lost then."""
+        return self._world.has_second_history and not self._world.last_copies
 
     def _weak(self, partition: int, group: Group) -> Iterator[str]:
         """Yield the reasons why the loss of one node would stop a partition, none if it would not."""
@@ -235,6 +240,8 @@ class Health:
         target = self._targets.get((partition, voter), 0)
         if raft.log.last_index >= target:
             target = self._targets[partition, voter] = group.commit
+        if self._is_first_history_gone:
+            target = min(target, max(each.commit for _, each in group.replicas.values()))
         return f"on {host.name} lacks entry {target}" if raft.log.last_index < target else ""
 
     def _lagging(self, host: Host, groups: dict[int, Group]) -> Iterator[Weakness]:
@@ -245,7 +252,7 @@ class Health:
                 continue
             voter = replica.raft.replica
             target = self._targets.get((partition, voter), 0)
-            if self._world.last_copies:  # The leader of a second history cannot supply the entries of the first.
+            if self._world.has_second_history:  # The leader of a second history cannot supply the entries of the first.
                 target = min(target, self._world.replica(leader, partition).raft.commit)
             if voter in group.membership.voters and replica.raft.log.last_index < target:
                 yield Weakness(partition, f"its replica lacks entry {target}")

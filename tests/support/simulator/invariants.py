@@ -86,7 +86,7 @@ class Invariants:
         self._disks: dict[tuple[int, ReplicaId], FaultyEngine] = {}  # on which each replica is, or was
         self._gone: set[tuple[int, ReplicaId]] = set()
         self._here: dict[Host, tuple[int, dict[int, ReplicaId]]] = {}  # in service after the last turn, and its start
-        self._groups: dict[tuple[Host, int], Group] = {}  # of leaders
+        self._groups: dict[tuple[Host, int, int], Group] = {}  # of leaders
         self._committed: dict[int, dict[int, Membership]] = {}  # by partition and index, as leaders have seen them
         self._voted: dict[int, set[str]] = {}  # by partition, the nodes whose replicas have ever had a vote
         self._indexes: dict[Host, int] = {}  # of the map that a controller had
@@ -151,7 +151,7 @@ class Invariants:
             disk = self._disks.setdefault(place, host.engine)
             if disk is not host.engine and self._world.bootstrap_record is not None:
                 self._note(REPLICA_ID_TWICE, place[0], f"{host.name} has replica {place[1]}, which was on another disk")
-            if place in self._gone:
+            if place in self._gone and host.node_id not in self._world.reverted:
                 self._note(REPLICA_ID_TWICE, place[0], f"{host.name} has replica {place[1]} again, which was withdrawn")
         if host.starts != starts:
             return
@@ -177,11 +177,11 @@ class Invariants:
         raft = replica.raft
         if raft.membership_index <= raft.commit:
             self._committed.setdefault(partition, {})[raft.membership_index] = raft.membership
-        group = self._groups.get((host, partition))
+        group = self._groups.get((host, host.starts, partition))  # A second history may repeat a term.
         if group is not None and group.membership is raft.membership and group.term == raft.term:
             return
         voters = {voter: raft.progress(voter) for voter in raft.membership.voters}
-        self._groups[host, partition] = Group(raft.term, raft.membership, voters)
+        self._groups[host, host.starts, partition] = Group(raft.term, raft.membership, voters)
         voting = {raft.membership.members[voter].node for voter in voters}
         self._voted.setdefault(partition, set()).update(voting)
         if group is None or group.term != raft.term:

@@ -102,7 +102,7 @@ def profile_of(seed: int) -> Profile:
     """Return a seed's profile."""
     if seed >= tags.FIRST_SEED:
         return Profile(tags.PROFILE)
-    if _has_deletions(seed):
+    if _has_deletions(seed) or reverted_disks.has_deletions(seed):
         return Profile(deletions.PROFILE)
     return Profile(disasters.PROFILE) if seed >= disasters.FIRST_SEED else PROFILES[seed % len(PROFILES)]
 
@@ -124,7 +124,18 @@ def _draw_kind_of_run(seed: int) -> Plan:
         return tags.draw_plan(seed)
     if _has_deletions(seed):
         return deletions.draw_plan(seed)
+    if reverted_disks.has_deletions(seed):
+        return _draw_reverts_with_deletions(seed)
     return disasters.draw_plan(seed, _draw_plan) if seed >= disasters.FIRST_SEED else _draw_plan(seed)
+
+
+def _draw_reverts_with_deletions(seed: int) -> Plan:
+    """Return a deletion run without backups, with the length and the faults of a run with reverted disks."""
+    random = source(seed, deletions.PROFILE)
+    shape = reverted_disks.reverted_shape(random, deletions.draw_shape(random), seed)
+    ordinary = draw_faults(random, shape, {kind: weight for kind, weight in FAULT_KINDS.items() if kind != "wipe"})
+    faults = reverted_disks.draw_revert_faults(random, shape, reverted_disks.kind_of(seed), ordinary)
+    return deletions.plan_of(seed, shape, faults, deletions.draw_stretched_operations(random, shape))
 
 
 def _draw_plan(seed: int, shape: Shape | None = None) -> Plan:

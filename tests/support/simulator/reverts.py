@@ -3,8 +3,10 @@
 * No node is marked as outdated unless its disk was reverted, or a clone of it has run. No replica is marked as diverged
   unless there is a second history.
 * A node discards its data only if the sound nodes are a majority of every partition.
-* After all faults, a reverted node rejoins by itself.
+* After all faults, a reverted node rejoins by itself. An original that returns after its copy needs no new replicas.
 * The holder of a first history keeps its committed entries when it returns to a second one.
+
+`simulator.lost_events` has the checks for readers.
 """
 
 from collections.abc import Iterator
@@ -13,16 +15,19 @@ from typing import Any
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.log.store import Store
+from simulator.clients.workload import Workload
 from simulator.faults.kinds import heal_all
 from simulator.faults.tolerance import is_majority_without
 from simulator.findings import DISCARDED_TOO_SOON, FALSE_ALARM, LAST_COPY_LOST, NEEDLESS_REPAIR, NO_REJOIN, Finding
 from simulator.health import DELAY_US
 from simulator.host import DISCARDED, Host
+from simulator.lost_events import Readers
 from simulator.world import World
 
 OUTDATED = "the data directory has gone back in time"
 DIVERGED = "a replica has diverged from its leader"
 QUARANTINED = "a replica is damaged and under quarantine"
+UNREPAIRABLE = "a replica cannot be repaired"
 REJOINS_US = 20_000_000  # elections, followers that catch up, and then the node's own wait
 SECOND_HISTORY_US = DELAY_US + 3_000_000  # so that the health check can judge it
 
@@ -49,8 +54,10 @@ class RevertChecker:
                 self._note(FALSE_ALARM, f"{host.name} is marked as outdated: {facts}")
         elif event == DIVERGED:
             world.tally["diverged replicas"] += 1
-            if not world.last_copies:
+            if not world.has_second_history:
                 self._note(FALSE_ALARM, f"a replica on {host.name} is marked as diverged: {facts}")
+        elif event == UNREPAIRABLE and host.node_id in world.replaced_by_copies and not host.engine.flips:
+            self._note(NO_REJOIN, f"{host.name} does not get the entries that its copy has acknowledged: {facts}")
         elif event == QUARANTINED and not (host.engine.flips or world.reverted or world.clones):
             # A repair rebuilds the indexes, and would so hide a bug in writing them.
             self._note(NEEDLESS_REPAIR, f"no bit has flipped on {host.name}: {facts}")
@@ -74,20 +81,23 @@ def check_rejoining(world: World) -> Iterator[Finding]:
         yield Finding(NO_REJOIN, f"{waiting()} did not rejoin within {REJOINS_US // 1_000_000} s")
 
 
-def check_last_copies(world: World) -> Iterator[Finding]:
+def check_second_history(world: World, workload: Workload, readers: Readers) -> Iterator[Finding]:
     """End a run with two histories, to which the usual checks do not apply."""
     heal_all(world)
+    workload.resume()
+    workload.hurry_consumers()
     world.run_until(world.now_us + SECOND_HISTORY_US)
     for host, entries in world.last_copies.items():
         for partition, (index, digest) in entries.items():
-            if _digest_at(host, partition, index) != digest:
+            if all(_digest_at(each, partition, index) != digest for each in world.hosts):
                 yield Finding(LAST_COPY_LOST, f"{host.name} no longer has entry {index} of partition {partition}")
+    yield from readers.untold()
 
 
 def _digest_at(host: Host, partition: int, index: int) -> bytes | None:
     try:
         with host.engine.cache.blocking():
             entry = Entry.decode(Store(host.engine).entry(partition, index))
-    except DamagedError:
+    except (DamagedError, KeyError):  # A disk that was emptied has no such table.
         return None
     return host.world.uncompacted.history(entry.digest, index)[0].digest

@@ -21,6 +21,7 @@ from simulator.deletions.tags.workload import TagWorkload
 from simulator.deletions.workload import DeletionWorkload
 from simulator.disasters import plans as disasters
 from simulator.disasters.generations import run_generations
+from simulator.faults import reverted_disks
 from simulator.faults.compression import switch_now_and_then
 from simulator.faults.kinds import apply, heal_all
 from simulator.faults.large_appends import small_size_limits
@@ -31,8 +32,9 @@ from simulator.health import Health
 from simulator.invariants import Invariants
 from simulator.leaderships import Leaderships
 from simulator.liveness import check_progress
+from simulator.lost_events import Readers
 from simulator.plan import Plan
-from simulator.reverts import RevertChecker, check_last_copies
+from simulator.reverts import RevertChecker, check_second_history
 from simulator.short_timeouts import frequent_deletions, shortened_timeouts
 from simulator.verdict import Verdict
 from simulator.world import World
@@ -55,6 +57,9 @@ class Outcome:
 
 def run(plan: Plan, *, keep_trace: bool = False) -> Outcome:
     """Run a plan to its end and judge it."""
+    if plan.shape.profile == deletions.PROFILE and plan.seed in reverted_disks.SEEDS:
+        with frequent_deletions():
+            return _run_world(World(plan.seed, plan.shape, keep_trace=keep_trace), plan, History())
     if plan.shape.profile == deletions.PROFILE:
         with frequent_deletions(), drawn_limits(plan.seed) if plan.shape.tags else nullcontext():
             return run_generations(plan, _run_world, keep_trace=keep_trace)
@@ -83,6 +88,7 @@ def _run_world(world: World, plan: Plan, inherited: History) -> Outcome:
     without_tags = DeletionWorkload if plan.shape.profile == deletions.PROFILE else Workload
     workload = (TagWorkload if plan.shape.tags else without_tags)(world, plan, leaderships)
     invariants, health, reverts = Invariants(world), Health(world), RevertChecker(world)
+    readers = Readers(world)
     if plan.shape.elastic:
         world.turn_listeners += [invariants.after_turn, health.after_turn]
         world.at(0, health.watch)
@@ -95,7 +101,7 @@ def _run_world(world: World, plan: Plan, inherited: History) -> Outcome:
             small_bulk_limit(plan.seed) if plan.shape.silent else nullcontext(),
             small_size_limits() if plan.shape.large else nullcontext(),
         ):
-            findings = _course(world, plan, workload, leaderships, inherited)
+            findings = _course(world, plan, workload, leaderships, inherited, readers)
     except Exception as error:  # noqa: BLE001 - whatever breaks down is what the run has found
         findings = [of_exception(error)]
     finally:
@@ -103,7 +109,7 @@ def _run_world(world: World, plan: Plan, inherited: History) -> Outcome:
     return Outcome(
         plan,
         workload.history,
-        (*invariants.findings, *health.findings, *reverts.findings, *findings),
+        (*invariants.findings, *health.findings, *reverts.findings, *readers.findings, *findings),
         world.trace_hash(),
         _counts(world, plan, workload, leaderships),
         workload.records,
@@ -114,7 +120,7 @@ def _run_world(world: World, plan: Plan, inherited: History) -> Outcome:
 
 
 def _course(
-    world: World, plan: Plan, workload: Workload, leaderships: Leaderships, inherited: History
+    world: World, plan: Plan, workload: Workload, leaderships: Leaderships, inherited: History, readers: Readers
 ) -> list[Finding]:
     world.start()
     leaderships.watch()
@@ -125,8 +131,8 @@ def _course(
         world.at(fault.at_us, apply, world, fault)
     last_us = max((operation.at_us for operation in plan.operations), default=0)
     world.run_until(max(plan.shape.duration_us, last_us))
-    if world.last_copies:
-        return list(check_last_copies(world))
+    if world.has_second_history:
+        return list(check_second_history(world, workload, readers))
     verdict = Verdict(world, plan, workload)
     if plan.shape.slow:
         verdict.findings += check_progress(world, plan, workload)

@@ -23,6 +23,7 @@ from simulator.machine import Machine
 from simulator.randomness import source
 
 if TYPE_CHECKING:
+    from rewind.core.pool.connections import Work
     from simulator.world import World
 
 TURN_US = 30
@@ -45,6 +46,7 @@ class ClientMachine(Machine):
         self.calls: Calls | None = None
         self.listeners: list[Overhear] = []  # to what the core and nodes say to each other
         self.send_listeners: list[Callable[[str, Sequence[bytes]], None]] = []  # to all frames that the core sends
+        self.work_listeners: list[Callable[[Work], None]] = []  # to the core's output in each turn
         self._dials: dict[str, tuple[int, Dial]] = {}
         self._receive_queue: list[Call | Callable[[int], None]] = []
         self._in_flight: dict[Call, Done | None] = {}
@@ -163,6 +165,8 @@ class ClientMachine(Machine):
         for address, messages in work.send:
             self._send(address, messages)
         self.busy_us = self.world.now_us + TURN_US
+        for work_listener in self.work_listeners:
+            work_listener(work)
         deliver_to_consumers(work)
         for call in work.completed:
             self._complete(call)

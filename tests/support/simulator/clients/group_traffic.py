@@ -39,7 +39,8 @@ REFUSALS = frozenset(
 NUMBERS_FROM = 10_000_000  # far from those of a machine's operations
 
 
-# The byte that stands second in a message of these kinds: its code, after the header of a short array.
+LONG_ARRAY = 0xDC  # An array of 16 items or more has a header of three bytes, and a shorter one of one.
+# The byte that follows the header in a message of these kinds: its code.
 CODES = frozenset(kind.__struct_config__.tag for kind in (Hello, *ASKED, *ANSWERED))
 
 
@@ -56,7 +57,7 @@ class GroupTrafficRecorder:
 
     def overhear(self, address: str, frame: bytes) -> None:
         """Record the first frame of a message to or from a node."""
-        if frame[1] not in CODES:
+        if frame[3 if frame[0] == LONG_ARRAY else 1] not in CODES:
             return
         message = CLIENT_CODEC.decode(frame)
         if isinstance(message, Hello):  # from here on request numbers restart, also of other requests

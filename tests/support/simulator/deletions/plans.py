@@ -192,6 +192,17 @@ def _draw_operations(random: Random, shape: Shape) -> list[Drawn]:
     return drawn + (others(random, shape) if others else []) + _draw_resuming_subscriptions(random, shape)
 
 
+def draw_stretched_operations(random: Random, shape: Shape) -> list[Operation]:
+    """Return the operations of a run without its backups, spread over a longer shape."""
+    stretch = (shape.duration_us - FIRST_US) / (DURATION_US - FIRST_US)
+    drawn = _draw_operations(random, replace(shape, duration_us=DURATION_US))
+    return [
+        Operation(number, FIRST_US + int((at_us - FIRST_US) * stretch), client, kind, arguments)
+        for number, (at_us, client, kind, arguments) in enumerate(drawn, 1)
+        if kind != disasters.BACKUP
+    ]
+
+
 def _draw_resuming_subscriptions(random: Random, shape: Shape) -> list[Drawn]:
     """Return subscriptions to one stream that often rest for so long that it is truncated or forgotten."""
     drawn: list[Drawn] = []

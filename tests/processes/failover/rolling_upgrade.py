@@ -4,15 +4,16 @@
 """
 
 import os
-import shutil
 import subprocess
 import sys
 from contextlib import ExitStack
+from subprocess import PIPE
 
 import pytest
 from fork_server import python_with
 from real_nodes.cluster import eventually
 from real_nodes.keyed_cluster import command
+from real_nodes.runbook import put_back, take_snapshot
 
 import rewind
 from rewind_cluster import feature_levels
@@ -56,6 +57,23 @@ for context in ("default", "seats"):
     with rewind.connect(sys.argv[1], context=context, timeout=60) as store:
         for event in store.read_all():
             print(context, event.stream, event.version, event.position, event.data.decode())
+"""
+# It reads with a subscription and a group until both have all events up to an `End`, and prints their counts.
+FOLLOWER = """
+import sys
+import rewind
+
+with rewind.connect(sys.argv[1], timeout=60) as store, store.subscribe() as feed, store.group(sys.argv[2]) as group:
+    followed, consumed, count = [], set(), None
+    while count is None or min(len(followed), len(consumed)) < count:
+        events = feed.poll(100, 0.05)
+        followed += events
+        for delivery in group.poll(100, 0.05):
+            consumed.add(delivery.event.id)
+            delivery.ack()
+        if any(event.type == "End" for event in events):
+            count = len(list(store.read_all()))
+    print(len(followed), len(consumed))
 """
 
 
@@ -175,37 +193,45 @@ def test_the_last_release_is_upgraded_node_by_node_and_its_data_and_backup_open(
         cluster.wait_serving()
 
 
-def test_a_machine_that_went_back_to_the_last_release_with_its_disk_is_sound_at_the_next_upgrade(
-    make_cluster, tmp_path
+@pytest.mark.parametrize("is_reverted_old", [True, False], ids=["to the last release", "among the last release"])
+def test_a_machine_that_goes_back_during_an_upgrade_rejoins_and_no_reader_notices(
+    make_cluster, tmp_path, is_reverted_old
 ):
-    old_python = os.environ["OLD_PYTHON"]
-    old, new = [old_python, "-P", "-m", "rewind_node"], [sys.executable, "-P", "-m", "rewind_node"]
+    pythons = {"old": os.environ["OLD_PYTHON"], "new": sys.executable}
+    old, new = ([python, "-P", "-m", "rewind_node"] for python in pythons.values())
     program = list(old)
     cluster = make_cluster(program=program).serve()
-    reverted, snapshot = cluster.nodes[0], tmp_path / "snapshot"
-    ids = [row["id"] for row in cluster.status()["nodes"]]
+    reverted, *others = cluster.nodes
+    former = cluster.status_of(reverted)["node_id"]
     assert command("--servers", cluster.servers, "context", "create", "seats", "--ordered").code == 0
-    assert command("--servers", cluster.servers, "settings", "hold-level", "yes").code == 0
 
-    def restart_all(version):
+    def start(node, version):
         program[:] = version
-        cluster.stop()
-        cluster.serve()
+        cluster.start_node(node)
         for _ in range(5):  # long enough for the nodes to witness each other's writes
             writers.wait_for_more()
 
-    with Writers(cluster.servers, tmp_path, old=old_python) as writers:
-        reverted.stop()
-        shutil.copytree(reverted.directory, snapshot)
-        restart_all(new)
-        reverted.stop()
-        shutil.rmtree(reverted.directory)
-        snapshot.rename(reverted.directory)
-        writers.wait_for_more()  # The others have the longer logs then, as 0.7.0 needs for a reverted node.
-        restart_all(old)
-        restart_all(new)
+    with ExitStack() as stack:
+        followers = [
+            stack.enter_context(subprocess.Popen([python, "-P", "-c", FOLLOWER, cluster.servers, name], stdout=PIPE))
+            for name, python in pythons.items()
+        ]
+        for process in followers:
+            stack.callback(process.kill)
+        with Writers(cluster.servers, tmp_path, old=pythons["old"]) as writers:
+            writers.wait_for_more()
+            take_snapshot(cluster, reverted)
+            for node in cluster.nodes if is_reverted_old else [reverted]:
+                node.stop()
+                start(node, new)
+            put_back(cluster, reverted)
+            start(reverted, old if is_reverted_old else new)
+            eventually(lambda: (cluster.status_of(reverted) or {}).get("node_id", former) != former, "it rejoins")
+            assert command("--servers", others[0].address, "--timeout", 60, "status", "--wait").code == 0
+        assert stored(cluster) == sorted(writers.acknowledged())
+        assert command("--servers", others[0].address, "status", "--without", reverted.name, "--wait").code == 0
+        assert command("--servers", cluster.servers, "append", "end", "--type", "End", "--data", "").code == 0
+        count = sum(line.startswith("default") for line in stored(cluster))
 
-    assert command("--servers", cluster.servers, "--timeout", 60, "status", "--wait").code == 0
-    assert [row["id"] for row in cluster.status()["nodes"]] == ids
-    assert not any("gone back in time" in node.log_file.read_text() for node in cluster.nodes)
-    assert stored(cluster) == sorted(writers.acknowledged())
+        for process in followers:
+            assert process.communicate(b"", 120)[0].split() == [b"%d" % count] * 2

@@ -190,7 +190,7 @@ class PartitionFeed:
         self.failure = ""  # the last failure, for the log
         self.warn_us = 0  # when to log the next warning
         self.probed_us = 0  # when the leader was last asked for the newest position
-        self.probe: Request | None = None  # the request in flight for the partition's newest position
+        self.probe: Request | None = None  # the request in flight for the newest position, or for the contexts
         self.expected: tuple[int, int] | None = None  # the leader's position from the last probe, and the probe's time
         self.replica_position = 0  # the newest position of the replica, by its last message
         self.leader_position: tuple[int, int] | None = None  # from the last probe of a busy feed, with its time

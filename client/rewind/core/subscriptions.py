@@ -23,7 +23,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from rewind.core.base.connection import LEVEL_RECHECK_US, UNRESPONSIVE_US, Connection
-from rewind.core.base.request_types import FRESH, get_position
+from rewind.core.base.request_types import FRESH, get_position, list_contexts
 from rewind.core.base.requests import FINAL_ERRORS, Request
 from rewind.core.base.retrying import WARN_AFTER_US, WARN_AGAIN_US
 from rewind.core.base.rows import EventList
@@ -35,6 +35,7 @@ from rewind.core.pool.connections import Connections, Work
 from rewind.core.pool.routing import Routing
 from rewind.core.receiving.fanout import Fanout, SharedFeed
 from rewind.errors import (
+    ContextNotFound,
     DeadlineExceeded,
     EventsDeleted,
     InvalidArgument,
@@ -395,6 +396,19 @@ class Subscriptions:
             )
         else:
             self._resubscribe(feed, reason, now_us)
+            if message.code == Code.CONTEXT_LAGGING and feed.was_served and feed.probe is None:
+                feed.start_probe(request := list_contexts(PROBE_TIMEOUT_US), now_us)
+                request.on_done = partial(self._contexts_listed, feed)
+                self._submit(request, now_us)
+
+    def _contexts_listed(self, feed: PartitionFeed, request: Request) -> None:
+        """End a subscription if the cluster lacks its context. Nodes take one that a revert has lost for a new one."""
+        feed.probe, subscription = None, feed.subscription
+        if request.error is not None or subscription not in self.active:
+            return
+        if all(context.number != subscription.origin.context for context in request.result):
+            text = "its context is gone: it was deleted, or disks were put back to before its creation"
+            self.fail(subscription, ContextNotFound(f"{feed.description}: {text}"))
 
     def _fail_as_lost(self, feed: PartitionFeed) -> None:
         self.fail(feed.subscription, events_lost("the subscription", feed.partition, feed.seen.position))

@@ -9,9 +9,9 @@ from node_cores.shared_world import TIMEOUT_US, SharedWorld
 from simulator.disk import Stopwatch
 from simulator.short_timeouts import frequent_deletions
 
-from rewind import ANY, EventsLost
+from rewind import ANY, ContextNotFound, EventsLost
 from rewind.cli.cluster_operator import Operation, _operate
-from rewind.core.base.request_types import set_retention
+from rewind.core.base.request_types import find_context, set_retention
 from rewind.core.feed import PartitionFeed
 from rewind.core.groups.deliveries import Deliveries
 from rewind.core.subscriptions import Subscriptions
@@ -151,6 +151,23 @@ def test_a_replica_that_catches_up_to_exactly_the_seen_position_compares_it(worl
     world.until(lambda: reader.error, 10 * SECOND_US)
 
     assert isinstance(reader.error, EventsLost)
+
+
+@pytest.mark.parametrize("kind", [Subscriber, Member])
+def test_a_reader_whose_whole_context_is_lost_gets_an_error(world, kind):
+    snapshots = take_snapshots(world)
+    calls, machine = world.create("later"), world.clients[READERS]
+    machine.calls.open_context(world.result(world.begun(find_context("later", TIMEOUT_US))), machine.core.cluster_id)
+    reader = kind(world)
+    world.result(world.write(calls=calls))
+    world.until(lambda: reader.positions)
+    go_back(world, snapshots)
+
+    machine.resume()
+    world.until(lambda: reader.error, 10 * SECOND_US)
+
+    assert isinstance(reader.error, ContextNotFound)
+    assert "disks were put back" in str(reader.error)
 
 
 def test_a_filtered_subscription_that_has_passed_lost_events_without_a_match_gets_the_error(world):

@@ -35,7 +35,8 @@ def page_with(number, next_page):
 
 
 @pytest.mark.parametrize("later", [0, 2 * LOST], ids=["the node is behind", "new events have passed"])
-def test_every_reader_gets_the_error_and_no_later_event(make_cluster, later):
+def test_every_reader_gets_the_error_and_no_later_event(make_cluster, monkeypatch, later):
+    monkeypatch.setattr("rewind.gateway.polls.polling.IDLE_S", WAIT_MAX_S)  # A real worker would go on polling.
     cluster = make_cluster(1, partitions=2).serve()
     (node,) = cluster.nodes
     with ExitStack() as stack:

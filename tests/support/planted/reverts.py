@@ -353,6 +353,13 @@ PLANTS = (
         ),
     ),
     _plant(
+        "lost context awaited",
+        "a reader waits for the nodes to learn of a context that a revert has lost",
+        "it gets no error, and none of the events of a new context of that name",
+        2,
+        Returns(Subscriptions._contexts_listed),
+    ),
+    _plant(
         "outcomes of lost events accepted",
         "a leader does not compare what the owner of a claim has seen",
         "late acknowledgements settle the events that have replaced theirs",
@@ -504,6 +511,7 @@ SHOWN_BY_TEST = {
         READERS,
         "test_a_replica_that_catches_up_to_exactly_the_seen_position_compares_it",
     ),
+    "lost context awaited": (READERS, "test_a_reader_whose_whole_context_is_lost_gets_an_error"),
     "dropped claim not checked": (READERS, "test_a_member_gets_the_error_although_another_takes_its_partition_first"),
     "check counts the node itself": (CHECK, "test_it_cannot_do_without_a_node_that_has_the_only_copy"),
     "check trusts old reports": (CHECK, "test_a_node_that_has_just_lost_power_does_not_count"),

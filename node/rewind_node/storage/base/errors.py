@@ -22,9 +22,7 @@ from rewind_cluster.util.formatting import format_bytes
 from rewind_node.storage.base.disk_reserve import DISK_RESERVE_BYTES_MAX, DiskReserve
 
 FULL_CODES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})  # The error numbers that mean a full disk.
-RESTORE = (
-    "put it back as it last was, or move the data directory away and start empty: an older copy has forgotten its votes"
-)
+RESTORE = 'keep the directory, and see "A node does not start" in the runbook'
 
 
 class NotCachedError(Exception):

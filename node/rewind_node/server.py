@@ -132,7 +132,7 @@ def _discard_empty_cluster(directory: DataDirectory, reason: str) -> None:
 def _discard_if_outdated(node: Node, directory: DataDirectory) -> None:
     """Empty an outdated directory and raise `_Discarded`. If that is not possible, the node waits and says why."""
     state = node.state
-    if not node.peer_protocol.revert_detector.may_discard:
+    if not node.handshake.may_discard:
         return
     state.discard_failure = directory.discard_data()
     if state.discard_failure:

@@ -58,7 +58,7 @@ def test_a_host_that_has_moved_serves_where_it_is_and_what_it_left_behind_ends(b
     bootstrapped.wait(7_000_000)
 
     assert bootstrapped.hosts[1].address == "n2-at-1:7070"
-    assert not any(clone.up and clone.node.peer_protocol.clone_detector.member_us for clone in bootstrapped.clones)
+    assert not any(clone.up and clone.node.handshake._clones.member_us for clone in bootstrapped.clones)
     assert bootstrapped.append("a").result.version == 2
 
 

@@ -1,1 +1,1 @@
-"""Cluster formation: bootstrap, joining, peer discovery, and the detection of clones and other clusters."""
+"""Cluster formation: the handshake, bootstrap, joining, and the detection of clones, reverts and other clusters."""

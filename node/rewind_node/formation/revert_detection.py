@@ -63,7 +63,6 @@ class RevertDetector:
         stop_replicas: Callable[[], None],
         exit_as_copy: Callable[[str], NoReturn],
     ) -> None:
-        self.awaits_witnesses = False  # Raft messages are held back meanwhile.
         self.may_discard = False  # Whoever runs the node may now start it again with an empty directory.
         self._state = state
         self._counts = state.write_counts
@@ -83,7 +82,7 @@ class RevertDetector:
     def loaded(self) -> None:
         """Begin to wait for the witnesses, once the replicas are loaded or created."""
         self._logs = self._current_logs()
-        self.awaits_witnesses = bool(self._unanswered())
+        self._state.awaits_witnesses = bool(self._unanswered())
 
     def _unanswered(self) -> set[str]:
         return self._state.cluster_map.nodes.keys() - self._answered - {self._state.me.id}
@@ -91,10 +90,10 @@ class RevertDetector:
     def maintain(self) -> None:
         """End the wait for witnesses, and decide about an outdated directory. Call it before `count` in a turn."""
         self._counts.durable = self._counts.history.newest
-        if self.awaits_witnesses:
+        if self._state.awaits_witnesses:
             self._first_turn_us = min(self._first_turn_us, self._state.now_us)
             timeouts = HANDSHAKE_TIMEOUTS if self._is_shaking_hands() else 1
-            self.awaits_witnesses = self._state.now_us - self._first_turn_us < timeouts * self._timeout_us
+            self._state.awaits_witnesses = self._state.now_us - self._first_turn_us < timeouts * self._timeout_us
         if self._counts.outdated is not None:
             self._decide_discard(self._counts.outdated)
 
@@ -172,7 +171,7 @@ class RevertDetector:
         if node.id in state.map.nodes:
             self._answered.add(node.id)
         if not self._unanswered():
-            self.awaits_witnesses = False
+            self._state.awaits_witnesses = False
             if self._counts.history.adopts:
                 self._counts.put_history(replace(self._counts.history, adopts=False))
 

@@ -127,6 +127,7 @@ class State:
     # status of every node.
     warnings: dict[str, list[str]] = field(default_factory=dict)
     conflict: str = ""  # why appends are refused, if another cluster also has this node as a member
+    awaits_witnesses: bool = False  # Raft messages are held back meanwhile; see `formation.revert_detection`
     discard_failure: str = ""  # why an outdated directory could not be emptied
     level_is_due: bool = False  # as the controller, this node is about to raise the feature level
     draining: bool = False  # the node is shutting down gracefully
@@ -186,6 +187,15 @@ class State:
         """Return the ID of the node that a partition's member is on, or "" if that is not known."""
         found = replica.raft.memberships.newest.members.get(member)
         return found.node if found is not None else replica.senders.get(member, "")
+
+    def is_member(self, node_id: str) -> bool:
+        """Return whether a node is in the map. No state is kept for others, because their number is unbounded."""
+        return self.map is not None and node_id in self.map.nodes
+
+    def record_wall_clock(self, node_id: str, wall_us: int) -> None:
+        """Record a reading of another node's clock, if it is a member."""
+        if self.is_member(node_id):
+            self.clocks.record(node_id, wall_us, self.now_us, self.clock.latest)
 
     def name_of(self, node_id: str) -> str:
         """Return a node's name, or its ID where the map does not know it."""

@@ -137,7 +137,7 @@ def test_a_killed_node_is_back_at_once_under_another_address(cluster):
 def test_a_hello_that_outlives_its_process_does_not_end_the_next_one(cluster, moved):
     other, host, _ = cluster.hosts
     cluster.turns(3000)
-    late = PEER_CODEC.encode(host.core.peer_protocol._introduce(PeerHello))
+    late = PEER_CODEC.encode(host.core.handshake._introduce(PeerHello))
     host.crash()
     if moved:
         host.address, host.peer_address = "elsewhere:7070", "elsewhere:7071"
@@ -199,11 +199,7 @@ def test_of_two_members_the_older_stays_whichever_more_nodes_accept(make_cluster
     cluster.cut(clone, near)
     cluster.cut(clone, original)
     clone.start()
-    cluster.until(
-        lambda: (
-            0 < clone.core.peer_protocol.clone_detector.member_us < original.core.peer_protocol.clone_detector.member_us
-        )
-    )
+    cluster.until(lambda: 0 < clone.core.handshake._clones.member_us < original.core.handshake._clones.member_us)
     assert all(original.node_id in host.state.peers.routes.values() for host in far)
 
     cluster.heal()
@@ -249,7 +245,7 @@ def test_a_clone_does_not_replace_an_original_of_the_first_release(cluster, monk
 
 def first_release(host):
     """Return how a node's core describes itself where it does not say for how long it is a member."""
-    introduce = host.core.peer_protocol._introduce
+    introduce = host.core.handshake._introduce
     return lambda kind: structs.replace(introduce(kind), member_us=None)
 
 
@@ -303,7 +299,7 @@ def test_an_operator_can_clear_the_mark_that_a_directory_is_a_clone(cluster):
 def test_a_hello_with_an_invalid_record_does_not_stop_a_node_that_probes_its_sender(cluster):
     host, other = cluster.hosts[:2]
     cluster.turns(3000)
-    hello = other.core.peer_protocol._introduce(PeerHello)
+    hello = other.core.handshake._introduce(PeerHello)
     odd = structs.replace(hello, nonce=b"odd", cluster_id="", bootstrap_record=b"no record")
     other.paused = True
     host.receive_queue.append(lambda core: core.peer_protocol.received(b"\0odd", [PEER_CODEC.encode(odd)]))

@@ -240,7 +240,7 @@ def test_a_node_that_goes_back_with_its_memory_begins_another_run(cluster):
     witness, reverted, other = cluster.hosts
     write(cluster, "early")
     cluster.turns(WITNESSED_MS)
-    counts, detector = reverted.state.write_counts, reverted.core.peer_protocol.revert_detector
+    counts, detector = reverted.state.write_counts, reverted.core.handshake._reverts
     history, run = counts.history, detector._run
     write(cluster, "lost")
     cluster.turns(WITNESSED_MS)
@@ -273,7 +273,7 @@ def test_a_count_is_reported_only_once_it_is_durable(cluster):
     host = cluster.hosts[1]
     write(cluster, "counted")
 
-    assert host.core.peer_protocol.revert_detector.count()
+    assert host.core.handshake._reverts.count()
     reported = reports.report(host.state).writes
     host.crash(), host.start()
 

@@ -13,8 +13,8 @@ from planted.plant import Change, Plant, planted
 
 from rewind.core.receiving.receive_buffer import ReceiveBuffer
 from rewind_cluster.util.log_writer import LogWriter
-from rewind_node.core.handlers.peer_protocol import PeerProtocol
 from rewind_node.core.node import Node
+from rewind_node.formation.handshake import Handshake
 from rewind_node.health.attention import attention
 from rewind_node.loop import turn
 from rewind_node.network.descriptor_reserve import DescriptorReserve
@@ -161,13 +161,13 @@ BUGS = (
                 Change(
                     Node.link_up,
                     """
-                    - self.peer_protocol.hello(link)
+                    - self.handshake.hello(link)
                     + if link.node is None:
-                    +     self.peer_protocol.hello(link)
+                    +     self.handshake.hello(link)
                     """,
                 ),
                 Change(
-                    PeerProtocol._hello_required,
+                    Handshake._hello_required,
                     """
                     - self.hello(link)
                     + return

@@ -61,7 +61,7 @@ def mark(host: Host) -> Outdated | None:
 
 def may_discard(host: Host) -> bool:
     """Return whether a host has decided to discard its data."""
-    return host.core.peer_protocol.revert_detector.may_discard
+    return host.core.handshake.may_discard
 
 
 def rejoin(cluster: Cluster, host: Host) -> None:

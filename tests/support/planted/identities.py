@@ -3,14 +3,14 @@
 from simulator.profiles import PROFILES
 
 from planted.plant import Change, Plant
-from rewind_node.core.handlers.peer_protocol import PeerProtocol
 from rewind_node.formation.clone_detection import CloneDetector
+from rewind_node.formation.handshake import Handshake
 from rewind_node.formation.peer_discovery import unlogged_nodes
 from rewind_node.partition.appends.appender import Appender
 
 ALL = tuple(profile.name for profile in PROFILES)
 NOBODY_MEETS_ITSELF = Change(
-    PeerProtocol.handle_hello,
+    Handshake.handle_hello,
     """
     - if refusal is None and peer.id == state.me.id:
     + if refusal is None and peer.id == state.me.id:

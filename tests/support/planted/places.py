@@ -9,8 +9,8 @@ from rewind_cluster.planning.balancing import _evening_moves
 from rewind_cluster.planning.reconfiguration import begin_joint, next_step
 from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.membership import Membership
-from rewind_node.core.handlers.peer_protocol import PeerProtocol
 from rewind_node.core.replicas import reuse_log
+from rewind_node.formation.handshake import Handshake
 from rewind_node.formation.joining import refusal_for
 from rewind_node.placement.reconfiguration import follow_placements
 from rewind_node.placement.replica_lifecycle import ReplicaDeletion, record_id
@@ -140,7 +140,7 @@ PLANTS = (
                 """,
             ),
             Change(
-                PeerProtocol.forget_removed_node,
+                Handshake.forget_removed_node,
                 """
                 - if state.me.id in state.cluster_map.removed:
                 + if False:

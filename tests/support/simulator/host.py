@@ -367,7 +367,7 @@ class Host(Machine):
         """Schedule the end of the process, if the turn that has run is its last."""
         if is_stopping:
             self.world.at(self.busy_us, self._end_at, self.starts, None)
-        elif node.peer_protocol.revert_detector.may_discard:
+        elif node.handshake.may_discard:
             self.world.at(self.busy_us, self._discard, self.starts)
         elif self._crash_step is not None:
             self._crash_within(self._crash_step, begun_us)

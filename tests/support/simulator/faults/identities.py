@@ -112,7 +112,7 @@ def _start_known(world: World, host: Host, clone: Host, healings: int) -> None:
 def _is_known(world: World, host: Host) -> bool:
     """Return whether a host's process is a member, and connected to all others, in both directions."""
     node = host.node
-    if node is None or host.paused or node.peer_protocol.clone_detector.member_us < MEMBER_US:
+    if node is None or host.paused or node.handshake._clones.member_us < MEMBER_US:
         return False
     others = [other for other in world.hosts[: world.shape.nodes + world.shape.late_nodes] if other is not host]
     return all(

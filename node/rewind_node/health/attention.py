@@ -126,6 +126,12 @@ def link_notes(nodes: Sequence[NodeStatus], slow: Collection[str]) -> list[str]:
     ]
 
 
+def merge_notes(nodes: Sequence[NodeStatus], waiting: Collection[str]) -> list[str]:
+    """Return one line that names the nodes, given by ID, whose index merges wait for disk space."""
+    names = [_name(row) for row in nodes if row["id"] in waiting]
+    return [f"no room to merge the index on {listed(names)}, which slows reads: enlarge the volume"] if names else []
+
+
 def native_notes(nodes: Sequence[NodeStatus]) -> list[str]:
     """Return one line that names the nodes without the native module."""
     names = [_name(row) for row in nodes if row["native"] is False]

@@ -1,4 +1,4 @@
-"""The warning of a node whose background work waits for disk space. Deleted data that waits is in `deletions`."""
+"""The warning of a node whose checkpoints or repairs wait for disk space. Deleted data and merges are only notes."""
 
 from rewind_cluster.util.formatting import partition_list
 from rewind_node.health.reports import set_warnings
@@ -7,11 +7,10 @@ from rewind_node.state import State
 
 
 def check_indexes_and_repairs(state: State) -> None:
-    """Warn of the checkpoints, merges and repairs that wait for room."""
+    """Warn of the checkpoints and repairs that wait for room."""
     indexes = {number: each.index for number, each in state.replicas.items() if isinstance(each, DataPartition)}
     waiting = {
         "write the index": [number for number, index in indexes.items() if index.lacks_room],
-        "merge the index": [number for number, index in indexes.items() if index.streams.segments.postponed],
         "repair its replica": [number for number, repair in state.repairs.items() if repair.lacks_room],
     }
     lines = [

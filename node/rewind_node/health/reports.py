@@ -55,6 +55,9 @@ def report(state: State, *, with_groups: bool = True) -> PeerStatus:
         native=state.native,
         writes=state.write_counts.durable,
         discard_has_failed=bool(state.discard_failure),
+        merges_wait=any(
+            each.index.streams.segments.postponed for each in state.replicas.values() if isinstance(each, DataPartition)
+        ),
     )
 
 

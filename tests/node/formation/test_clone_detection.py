@@ -233,7 +233,7 @@ def test_a_clone_does_not_replace_an_original_of_the_first_release(cluster, monk
     for host in (other, third):
         incarnation = host.state.peers.incarnations[original.node_id]
         host.state.peers.incarnations[original.node_id] = Incarnation(incarnation.nonce, incarnation.node, None, 0)
-    monkeypatch.setattr(original.core.peer_protocol, "_introduce", first_release(original))
+    monkeypatch.setattr(original.core.handshake, "_introduce", first_release(original))
     monkeypatch.setattr("rewind_node.formation.clone_detection.CloneDetector.met_clone", lambda *_: None)
     clone = clone_of(cluster, original)
 

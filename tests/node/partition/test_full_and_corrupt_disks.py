@@ -208,3 +208,13 @@ def test_a_replica_whose_state_is_lost_with_its_key_never_votes_again_and_its_no
     assert victim.state.control is not None
     assert cluster.leader(partition) is None
     assert any("must be replaced" in line for line in status(victim.state)["reasons"])
+
+
+def test_a_merge_without_room_is_a_note_on_every_node_and_all_is_still_well(cluster):
+    waiting, other, _ = cluster.hosts
+    cluster.until(lambda: status(other.state)["well"])
+
+    waiting.state.replicas[1].index.streams.segments.postponed[1] = 1 << 63
+
+    cluster.until(lambda: any("no room to merge the index on n1" in each for each in status(other.state)["notes"]))
+    assert status(other.state)["well"]

@@ -3,8 +3,8 @@
 Records and messages of a feature level are written and sent only after partition 0 has committed that level, because an
 older node stops at an unknown record. So the level increases only when all nodes support it, and never decreases.
 
-From 5 on, level N brings data format N, which keeps older programs away from the data and from the cluster. A new level
-needs only a constant here, and `PROGRAM` set to it: `rewind_node.storage.base.formats` derives the rest.
+From 5 on, level N brings data format N, which keeps older programs away from the data and from the cluster. Those
+levels are named after their release, so `V0_8` is 9. `docs/internals/cluster.md` lists what a new level needs.
 """
 
 FIRST = 1  # Partition 0 holds only contexts and nodes. A node that reports no level has this one.
@@ -21,3 +21,4 @@ V0_7 = 8  # Adds the erasure of single fields, which an older node would take fo
 # and refuse groups that the others accept.
 V0_8 = 9
 PROGRAM = V0_8  # The highest level that this program supports.
+LAST_FOR_APPENDS = V0_7  # The highest level that an append can need. Until then a rise is announced, so that it waits.

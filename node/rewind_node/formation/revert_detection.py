@@ -219,8 +219,10 @@ class RevertDetector:
         """Allow the discard once the others have done without this node for longer than a stale report could claim."""
         state, leaders = self._state, self._leaders()
         are_confirmed = self._outdated_logs.compare(leaders)
-        is_wanted = state.cluster_map.state(state.me.id) is not NodeState.LEAVING and not state.draining
-        is_empty = not state.repairs  # It has no replica of partition 0 either, so its map stays as at the bootstrap.
+        is_shutting_down = state.draining
+        is_wanted = state.cluster_map.state(state.me.id) is not NodeState.LEAVING and not is_shutting_down
+        # Its stopped replicas are in `repairs`. Without one of partition 0, its map stays as at the bootstrap.
+        is_empty = not state.repairs
         is_possible = (is_empty or state.cluster_map.level >= feature_levels.PLACES) and not state.discard_failure
         if is_empty or self._is_covered(leaders):
             self._covered_since_us = min(self._covered_since_us, state.now_us)

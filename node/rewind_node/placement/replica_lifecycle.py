@@ -143,7 +143,7 @@ class ReplicaDeletion:
 
     def _cancel(self, partition: int) -> None:
         self._intact.remove(partition)
-        self._logs.discard(partition)
+        self._logs.stop_comparing(partition)
         del self._scheduled[partition]
 
     def received(self, message: EntriesAre, data: bytes) -> None:
@@ -211,7 +211,7 @@ class ReplicaDeletion:
     def _delete_slice(self, partition: int) -> None:
         state = self._state
         self._intact.discard(partition)
-        self._logs.discard(partition)
+        self._logs.stop_comparing(partition)
         try:
             if not state.store.drop_partition(partition, SLICE_BYTES):
                 return

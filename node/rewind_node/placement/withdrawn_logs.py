@@ -35,7 +35,7 @@ class WithdrawnLogs:
             self._unconfirmed[replica.partition] = Withdrawn(replica.raft.replica, committed)
             self._state.commit_indexes.advance([StoredCommit(replica.partition, replica.raft.replica, committed)])
 
-    def discard(self, partition: int) -> None:
+    def stop_comparing(self, partition: int) -> None:
         """Stop comparing a log, because it is deleted or reused."""
         self._unconfirmed.pop(partition, None)
 
@@ -56,5 +56,5 @@ class WithdrawnLogs:
             return None  # The disk reads it for the next answer.
         agrees = are_alike(Entry.decode(stored[0]), Entry.decode(data))
         if not agrees or index == log.committed:
-            self.discard(partition)
+            self.stop_comparing(partition)
         return None if agrees else log

@@ -199,7 +199,7 @@ class Codec(Generic[E]):
                 "and the classes of a union need a field that tells them apart. If it is of a subclass, convert it to "
                 "the declared class"
             )
-        return NewEvent(name, data, event_id, metadata, tags=self._tagger.tags_of(name, value)), copy
+        return NewEvent(name, data, event_id, metadata, tags=self._tagger.tags_of(name, value, copy)), copy
 
     def decode(self, event: Event) -> E | Erased | Tombstone | None:
         """Return the object in an event, or None for one to skip and for `$timers`. Raises `UndecodableEvent`."""

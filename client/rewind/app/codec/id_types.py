@@ -13,6 +13,12 @@ def is_id_type(cls: object) -> bool:
     return isinstance(cls, type) and issubclass(cls, _BASES) and cls not in _BASES and not issubclass(cls, Enum)
 
 
+def ids_in(value: Any) -> list[Any]:
+    """Return the values of ID types in a field, which holds one value or a collection."""
+    items = value if isinstance(value, list | tuple | set | frozenset) else [value]
+    return [each for each in items if is_id_type(type(each))]
+
+
 def plain_id(value: Any) -> Any:
     """Return an ID as its base class, whatever methods it overrides, and any other value as it is."""
     if not is_id_type(type(value)):

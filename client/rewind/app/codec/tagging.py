@@ -11,7 +11,7 @@ from uuid import UUID
 
 from rewind.app.base.logs import log
 from rewind.app.codec.fields import is_model
-from rewind.app.codec.id_types import plain_id
+from rewind.app.codec.id_types import ids_in, plain_id
 from rewind.errors import InvalidArgument
 from rewind.queries import Match
 
@@ -28,15 +28,22 @@ class Tagger:
         self._prefixes = {name: ("$", *(f"{label}:" for label in own.values())) for name, own in labels.items()}
         self._warned: set[tuple[str, str]] = set()
 
-    def tags_of(self, name: str, value: object) -> tuple[str, ...]:
-        """Return the tags of an object with this stored name."""
+    def tags_of(self, name: str, value: object, copy: object = None) -> tuple[str, ...]:
+        """Return the tags of an object with this stored name. For a new object, `copy` is what a reader gets."""
         if not (labels := self._labels[name]):
             return ()
-        found = (self.tags_for(label, getattr(value, field), type(value)) for field, label in labels.items())
+        found = (
+            self.tags_for(label, getattr(value, field), type(value), getattr(copy, field, None))
+            for field, label in labels.items()
+        )
         return tuple({tag: None for tags in found for tag in tags})
 
-    def tags_for(self, label: str, value: object, cls: type = object) -> list[str]:
-        """Return the tags for one field's value. The ID types of a pydantic model `cls` give their own text."""
+    def tags_for(self, label: str, value: object, cls: type = object, copy: object = None) -> list[str]:
+        """Return the tags for the value of a field of `cls`, which is read back as `copy`.
+
+        An ID gives its plain value, except where stored tags already have its own text: in a pydantic model, and for a
+        subclass of `UUID` that is not read back as one.
+        """
         if type(value) in (int, str):
             return [f"{label}:{value}"]
         items = value if isinstance(value, list | tuple | set | frozenset) else [value]
@@ -45,7 +52,10 @@ class Tagger:
         plain = [item.value if isinstance(item, Enum) else item for item in items if item is not None]
         if any(isinstance(item, datetime) and item.utcoffset() != timedelta(0) for item in plain):
             self._warn_of_time(label)
-        return sorted(f"{label}:{item}" for item in (plain if is_model(cls) else map(plain_id, plain)))
+        if not is_model(cls):
+            keeps_uuids = copy is not None and not ids_in(copy)
+            plain = [item if keeps_uuids and isinstance(item, UUID) else plain_id(item) for item in plain]
+        return sorted(f"{label}:{item}" for item in plain)
 
     def check_query(self, query: Sequence[Match]) -> None:
         """Warn if a match selects no event that this codec writes, or if the query names a class in vain."""

@@ -37,6 +37,11 @@ class Cents(int):
         return self
 
 
+class Prefixed(UUID):
+    def __str__(self):
+        return f"cus_{self.hex}"
+
+
 class Wrapping(UUID):
     def __init__(self, value):
         super().__init__(int=value.int)
@@ -99,6 +104,15 @@ def test_an_id_is_stored_and_tagged_as_its_plain_value(annotation, value, stored
 
         assert (event.data.decode(), event.tags) == (f'{{"id":{stored},"name":null}}', tuple(f"id:{n}" for n in tags))
         assert (type(copy := read(codec, event.data).id), copy) == (type(value), value)
+
+
+def test_a_subclass_of_uuid_in_a_field_of_another_type_keeps_the_tag_that_released_versions_gave_it():
+    own = Prefixed(TEXT)
+    for annotation, value, text in (UUID, own, own), (Any, own, own), (list[UUID], [own], own), (Prefixed, own, TEXT):
+        codec = Codec(cls := holder(annotation), tags={"id": "id"})
+
+        assert codec.encode(cls(value)).tags == (f"id:{text}",)
+    assert Codec(cls := holder(int), tags={"id": "id"}).encode(cls(Number(7))).tags == ("id:7",)
 
 
 def test_an_id_and_its_plain_value_come_back_as_the_declared_type():

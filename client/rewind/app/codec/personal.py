@@ -12,7 +12,9 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from collections.abc import Set as AbstractSet
 from functools import cached_property
 from types import NoneType
-from typing import Any, get_args, get_origin, get_type_hints
+from typing import Any, Final, get_args, get_origin, get_type_hints
+
+from msgspec import UnsetType
 
 from rewind.app.base.interrupts import ignoring_errors
 from rewind.app.codec.fields import field_names, is_model, stored_fields, union_members
@@ -239,12 +241,12 @@ def _member_may_have(member: Any, path: str, outer: tuple[object, ...]) -> bool:
 
 
 def _id_types(annotation: Any, *, is_item: bool = False) -> Iterator[Any]:
-    for member in union_members(annotation):
+    for member in union_members(get_args(annotation)[0] if get_origin(annotation) is Final else annotation):
         if hasattr(member, "__supertype__"):  # of a `NewType`
             yield from _id_types(member.__supertype__, is_item=is_item)
         elif not is_item and get_origin(member) in (list, tuple, set, frozenset, Sequence, AbstractSet):
             yield from (each for item in get_args(member) or [Any] for each in _id_types(item, is_item=True))
-        elif member not in (NoneType, ...):
+        elif member not in (NoneType, UnsetType, ...):
             yield get_origin(member) or member
 
 

@@ -3,7 +3,7 @@
 from collections import OrderedDict
 from dataclasses import dataclass, field, make_dataclass
 from ipaddress import IPv4Address
-from typing import Annotated, Any, Generic, NewType, TypeVar
+from typing import Annotated, Any, Final, Generic, NewType, TypeVar
 from uuid import UUID
 
 import msgspec
@@ -170,6 +170,11 @@ def test_an_id_type_of_a_model_keeps_its_own_text_as_its_tag(store):
         (Number, Number(7), "7\r\n", "7"),
         (str, "a", "a\n", "a"),
         (Lowered, Lowered("a"), "A", "a"),
+        (UUID | msgspec.UnsetType, UUID(TEXT), TEXT.upper(), TEXT),
+        (Final[int], 7, "007", "7"),
+        (Name, Name("a"), Name("a"), "a"),
+        (list[Number], [Number(7)], Number(7), "7"),
+        (Prefixed, Prefixed(TEXT), Prefixed(TEXT), TEXT),
     ],
 )
 def test_forget_refuses_another_spelling_and_names_the_right_one(store, annotation, value, wrong, right):
@@ -184,7 +189,7 @@ def test_forget_refuses_another_spelling_and_names_the_right_one(store, annotati
 
 
 def test_forget_refuses_an_id_of_another_type_unless_an_event_may_have_it(store):
-    with pytest.raises(InvalidArgument, match="an ID of the type"):
+    with pytest.raises(InvalidArgument, match="the stored value of an ID"):
         forgetful(store, holder(int)).forget("id:None")
     with pytest.raises(InvalidArgument, match=TEXT):
         forgetful(store, holder(int), holder(UUID), old={"Viewed": None}).forget(f"id:{TEXT.upper()}")

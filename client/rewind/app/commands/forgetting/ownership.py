@@ -20,6 +20,7 @@ from rewind.app.codec.layouts import layout_of
 from rewind.app.codec.probing import parse
 from rewind.app.codec.remains import is_default, is_stored
 from rewind.app.codec.view import CodecView
+from rewind.app.commands.forgetting.spelling import check_own_text
 from rewind.errors import InvalidArgument
 from rewind.events import Event
 
@@ -88,6 +89,8 @@ class Ownership:
         named, persons = self._in_object(event, value), self.persons
         if any(not persons.isdisjoint(tags) for tags in named.values()):
             return True
+        for owner in named:
+            check_own_text(self._personal.labels[owner], getattr(value, owner, None), persons)
         for owner in self.owners.get(event.type, ()):
             if not named.get(owner) or is_default(type(value), owner, getattr(value, owner, None)):
                 if self.has_tag(event.packed_metadata or b"") and not persons.isdisjoint(event.tags):

@@ -4,7 +4,7 @@ from collections.abc import Set as AbstractSet
 
 from rewind.app.base.interrupts import succeeds
 from rewind.app.codec.fields import is_model
-from rewind.app.codec.id_types import is_id_type, parse_id
+from rewind.app.codec.id_types import ids_in, is_id_type, parse_id, plain_id
 from rewind.app.codec.view import CodecView
 from rewind.errors import InvalidArgument
 from rewind_cluster.names import CONTROL_CHARACTER, shown
@@ -23,5 +23,15 @@ def check_spelling(codec: CodecView, person: str, persons: AbstractSet[str]) -> 
                 is_any_text_possible |= is_model(cls) and is_id_type(declared)
     # Beside the right spelling, another one may find the JSON of a foreign writer.
     if persons.isdisjoint(spellings) and (spellings or not is_any_text_possible):
-        advice = f"give {min(spellings)!r}" if spellings else "give an ID of the type that the owner's field has"
-        raise InvalidArgument(f"the codec writes no tag {shown(person)}, so nobody would be found: {advice}")
+        raise _misspelt(person, repr(min(spellings)) if spellings else "the stored value of an ID of the owner's type")
+
+
+def check_own_text(label: str, owner_value: object, persons: AbstractSet[str]) -> None:
+    """Refuse a person who is spelt with what a stored ID's class prints, as in an f-string, and not with its value."""
+    for each in ids_in(owner_value):
+        if (person := f"{label}:{each}") in persons and (tag := f"{label}:{plain_id(each)}") not in persons:
+            raise _misspelt(person, repr(tag))
+
+
+def _misspelt(person: str, remedy: str) -> InvalidArgument:
+    return InvalidArgument(f"the codec writes no tag {shown(person)}, so nobody would be found: give {remedy}")

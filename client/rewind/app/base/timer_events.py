@@ -85,9 +85,12 @@ def present() -> datetime:
 
 def as_simulated(event: Event) -> Event:
     """Return an event with its simulated time. That is the present, because the clock waits for all reactions."""
-    if not (simulated := SIMULATED.get()) or (simulated[1] and event.time <= present()):
+    if not (simulated := SIMULATED.get()):
         return event
-    return event._replace(timestamp=(present() - EPOCH) // MICROSECOND << COUNTER_BITS)
+    now, is_real_start = simulated
+    if is_real_start and event.time <= now:  # It was stored before the call.
+        return event
+    return event._replace(timestamp=(now - EPOCH) // MICROSECOND << COUNTER_BITS)
 
 
 def check_datetime(what: str, time: object, advice: str = "") -> datetime:

@@ -47,10 +47,7 @@ class Candidates:
             yield from self._with_ids(name, events)
         if name in self._ownership.owners_after_repair:
             yield from filterfalse(self._codec.fits, events)
-        if self._ids[name].keys() < {
-            *self._ids[name],
-            *self._ownership.owners.get(name, ()),
-        }:  # Its class lacks an owner.
+        if any(owner not in self._ids[name] for owner in self._ownership.owners.get(name, ())):  # Its class lacks one.
             has_key, has_tag = self._has_key, self._ownership.has_tag
             if has_key(b"".join(map(_DATA, events))):
                 yield from (event for event in events if has_key(event.data) and self._ownership.has_id(event.data))

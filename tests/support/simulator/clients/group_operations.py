@@ -55,6 +55,7 @@ def draw_group_operations(random: Random, shape: Shape, after: int) -> list[Oper
         if random.random() < WAITS_CHANCE:
             waits = {"window": random.choice(WINDOWS), "long_retry_ms": LONG_RETRY_MS}
             waits["postpones"] = waits["window"] == WINDOWS[1]  # Its members postpone events, as push does.
+            waits["reports"] = waits["window"] == WINDOWS[2]  # They report whenever they are idle, as `catch_up` does.
             for _, _, kind, arguments in drawn:
                 arguments.update(waits if kind == "member" and arguments["group"] == name else {})
     return [Operation(number, *each) for number, each in enumerate(drawn, after + 1)]

@@ -233,6 +233,8 @@ class Life:
             self._batch_size = self._in_hand
         while not self._polls and self._in_hand < hands and not self._over and (held := self.deliveries.take()):
             self._work_on(held)
+        if self._arguments.get("reports") and not self._in_hand and not self._over:
+            self.deliveries.report_now()
 
     def _work_on(self, held: HeldEvent) -> None:
         application, partition = self._application, held.claim.partition

@@ -230,6 +230,31 @@ def test_an_interrupt_ends_run_and_spoils_a_memory_without_being_raised_again(st
         pass
 
 
+def test_a_time_limit_that_a_handler_or_hook_has_set_for_itself_is_its_own_failure(store, tmp_path, caplog):
+    def exceed_own_limit():
+        former = signal.signal(signal.SIGUSR2, signal.getsignal(signal.SIGUSR1))
+        try:
+            signal.raise_signal(signal.SIGUSR2)
+        finally:
+            signal.signal(signal.SIGUSR2, former)
+
+    def apply(*arguments):
+        return record(*arguments) if next(calls) else exceed_own_limit()
+
+    def after_commit(_):
+        view.stop()
+        exceed_own_limit()
+
+    append(store, "s", 1)
+    calls, database = count(), sqlite(tmp_path / "view.db", LOG)
+    view = Projection(store, "p", CODEC, database, apply, after_commit=after_commit)
+
+    view.run()
+
+    assert logged(database) == stored(store)
+    assert "after_commit of projection 'p' has failed" in caplog.text
+
+
 def test_an_interrupted_reaction_uses_no_attempt(store):
     append(store, "s", 1)
 

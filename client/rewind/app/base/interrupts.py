@@ -5,20 +5,32 @@ without it, first passes an interrupt on.
 """
 
 import inspect
+import signal
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 
 def is_interrupt(error: BaseException) -> bool:
-    """Return whether an exception comes from a signal handler, which has its caller's frame as an argument."""
+    """Return whether an exception comes from a signal handler."""
+    return bool(_handler_arguments(error))
+
+
+def is_callers_interrupt(error: BaseException) -> bool:
+    """Return whether an application's function was interrupted, and not by a handler that it has since removed."""
+    numbers = [each for each in _handler_arguments(error) if isinstance(each, int) and 0 < each < signal.NSIG]
+    return any(callable(signal.getsignal(each)) for each in numbers) if numbers else is_interrupt(error)
+
+
+def _handler_arguments(error: BaseException) -> tuple[object, ...]:
+    """Return the arguments of the signal handler that has raised an exception, if any. One is its caller's frame."""
     for frame, _ in traceback.walk_tb(error.__traceback__ and error.__traceback__.tb_next):
         names, rest, _, values = inspect.getargvalues(frame)
         others = values.get(rest or "")
         arguments = *map(values.get, names), *(others if type(others) is tuple else ())
         if frame.f_back and any(each is frame.f_back for each in arguments):
-            return True
-    return False
+            return arguments
+    return ()
 
 
 def raise_if_interrupt(error: BaseException) -> None:

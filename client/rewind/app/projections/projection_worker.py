@@ -9,7 +9,7 @@ from typing import Any
 
 from rewind.app.base.background import check_function
 from rewind.app.base.deadline import REQUEST_MIN_S
-from rewind.app.base.interrupts import is_interrupt, raise_if_interrupt
+from rewind.app.base.interrupts import is_callers_interrupt, raise_if_interrupt
 from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import Runtime, now_s, resolve
 from rewind.app.codec import Codec, Tombstone
@@ -148,7 +148,7 @@ class ProjectionWorker(Runner):
                     await self._checkpoint.check_handler(tx)
             except Exception as error:
                 self._runtime.forget_cancellations()
-                if is_interrupt(error) or (self._checkpoint.can_roll_back and is_outage(error)):
+                if is_callers_interrupt(error) or (self._checkpoint.can_roll_back and is_outage(error)):
                     raise
                 raise ProjectionFailed(self.name, event) from error
 
@@ -161,8 +161,9 @@ class ProjectionWorker(Runner):
     async def _notify(self, after_commit: Callable[[Sequence[Event]], object], events: Sequence[Event]) -> None:
         try:
             await self._runtime.call_hook(after_commit, events)
-        except Exception as error:  # noqa: BLE001 - The batch is committed, so there is nothing to retry.
-            raise_if_interrupt(error)
+        except Exception as error:  # The batch is committed, so there is nothing to retry.
+            if is_callers_interrupt(error):
+                raise
             text = "after_commit of projection %r has failed, and is not called again for this batch: %s"
             log.error(text, self.name, describe(error))
             if self._hook_errors is not None:

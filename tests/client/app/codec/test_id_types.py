@@ -3,7 +3,7 @@
 from collections import OrderedDict
 from dataclasses import dataclass, field, make_dataclass
 from ipaddress import IPv4Address
-from typing import Annotated, Any, Generic, NewType, TypeVar
+from typing import Annotated, Any, Final, Generic, NewType, TypeVar
 from uuid import UUID
 
 import msgspec
@@ -35,6 +35,11 @@ class Cents(int):
         self = super().__new__(cls, amount)
         self.currency = currency
         return self
+
+
+class Prefixed(UUID):
+    def __str__(self):
+        return f"cus_{self.hex}"
 
 
 class Wrapping(UUID):
@@ -101,6 +106,15 @@ def test_an_id_is_stored_and_tagged_as_its_plain_value(annotation, value, stored
         assert (type(copy := read(codec, event.data).id), copy) == (type(value), value)
 
 
+def test_a_subclass_of_uuid_in_a_field_of_another_type_keeps_the_tag_that_released_versions_gave_it():
+    own = Prefixed(TEXT)
+    for annotation, value, text in (UUID, own, own), (Any, own, own), (list[UUID], [own], own), (Prefixed, own, TEXT):
+        codec = Codec(cls := holder(annotation), tags={"id": "id"})
+
+        assert codec.encode(cls(value)).tags == (f"id:{text}",)
+    assert Codec(cls := holder(int), tags={"id": "id"}).encode(cls(Number(7))).tags == ("id:7",)
+
+
 def test_an_id_and_its_plain_value_come_back_as_the_declared_type():
     for annotation, value in (Number, 7), (int, Number(7)), (Name, "a"), (str, Name("a")):
         codec = Codec(cls := holder(annotation))
@@ -156,6 +170,11 @@ def test_an_id_type_of_a_model_keeps_its_own_text_as_its_tag(store):
         (Number, Number(7), "7\r\n", "7"),
         (str, "a", "a\n", "a"),
         (Lowered, Lowered("a"), "A", "a"),
+        (UUID | msgspec.UnsetType, UUID(TEXT), TEXT.upper(), TEXT),
+        (Final[int], 7, "007", "7"),
+        (Name, Name("a"), Name("a"), "a"),
+        (list[Number], [Number(7)], Number(7), "7"),
+        (Prefixed, Prefixed(TEXT), Prefixed(TEXT), TEXT),
     ],
 )
 def test_forget_refuses_another_spelling_and_names_the_right_one(store, annotation, value, wrong, right):
@@ -170,7 +189,7 @@ def test_forget_refuses_another_spelling_and_names_the_right_one(store, annotati
 
 
 def test_forget_refuses_an_id_of_another_type_unless_an_event_may_have_it(store):
-    with pytest.raises(InvalidArgument, match="an ID of the type"):
+    with pytest.raises(InvalidArgument, match="the stored value of an ID"):
         forgetful(store, holder(int)).forget("id:None")
     with pytest.raises(InvalidArgument, match=TEXT):
         forgetful(store, holder(int), holder(UUID), old={"Viewed": None}).forget(f"id:{TEXT.upper()}")

@@ -44,6 +44,7 @@ OPERATIONS = {
 SYNCS, WITHOUT_REPLY = (20, 30), (2, 36, 42)
 HEADER_BYTES = 40
 BIG_WRITES, MAX_PAGES, SETS_SIZE, KEEP_CACHE = 1 << 5, 1 << 22, 1 << 3, 1 << 1
+FALLOC_FL_KEEP_SIZE = 1
 VALID_S = 24 * 3600
 DIRECTORY_ENTRY_BYTES_MAX = 24 + 256
 
@@ -178,7 +179,9 @@ class _Server:
         return self._getattr(inode, body)
 
     def _fallocate(self, inode: int, body: bytes) -> None:
-        self._change("resize", inode, max(len(self._contents[inode]), sum(unpack_from("<8xQQ", body))))
+        offset, size, mode = unpack_from("<8xQQI", body)
+        if not mode & FALLOC_FL_KEEP_SIZE:
+            self._change("resize", inode, max(len(self._contents[inode]), offset + size))
 
     def _mkdir(self, folder: int, body: bytes) -> bytes:
         return self._new(folder, body[8:], {})

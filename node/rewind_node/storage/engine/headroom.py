@@ -42,6 +42,8 @@ class Headroom:
         missing_bytes = self._size_bytes - _allocated_beyond_end(status)
         if 0 < missing_bytes <= self._reserve.free_bytes() - self._reserve.reserve_bytes() // 2:
             _fallocate(self._descriptor, FALLOC_FL_KEEP_SIZE, status.st_size, HEADROOM_BYTES)  # A failure is harmless.
+            if os.fstat(self._descriptor).st_size > status.st_size:
+                self._size_bytes = 0  # The file system ignores the flag, so each renewal would lengthen the file.
 
     def close(self) -> None:
         """Close the file. The headroom stays allocated."""

@@ -157,8 +157,10 @@ class SubscriptionControl:
     """The gateway's internal interface to a subscription that has begun."""
 
     def __init__(self, subscription: AsyncSubscription) -> None:
-        buffer = subscription._buffer  # noqa: SLF001
+        buffer, state = subscription._buffer, subscription._state  # noqa: SLF001
         assert buffer is not None
+        assert state is not None
+        self.record_seen = state.record_seen
         self._subscription, self._buffer = subscription, buffer
 
     def observe(self, on_batch: Callable[[Batch], None]) -> None:

@@ -28,6 +28,7 @@ class Subscription(Iterator[Event]):
 
     def __init__(self, engine: Engine, state: SubscriptionState, timeout_us: int) -> None:
         self._engine = engine
+        self._state = state
         self._timeout_us = timeout_us
         subscriptions = engine.core.subscriptions
         self._buffer = _BlockingBuffer(LeasedBuffer(state, subscriptions, engine.run_in_core, now_us))

@@ -33,7 +33,7 @@ from rewind.core.base.request_types import FRESH, get_position
 from rewind.core.base.requests import Request
 from rewind.core.base.retrying import Backoff
 from rewind.core.base.rows import EventList, Filter, Rows, accept_rows
-from rewind.core.base.seen import Seen
+from rewind.core.base.seen import NOTHING_SEEN, Seen
 from rewind.core.reading.rereader import CopyLease
 from rewind.core.reading.seek import Seek, SeekResult
 from rewind.errors import InvalidArgument, RewindError
@@ -151,6 +151,7 @@ class SubscriptionState:
         self.ahead: dict[int, int] = {}
         self.newest: dict[int, int] = {}  # each partition's newest position at the start, if it was requested
         self.seen: dict[int, Seen] = {}  # by partition. A group's member keeps it from one claim to the next.
+        self.shared_seen: list[dict[int, Seen]] = []  # `seen` of the shared feeds that serve it
         self.may_share = False  # whether shared feeds may serve it, which needs a `ReceiveBuffer` as consumer
         self.is_shared_feed = False
         self.ordered = False  # its partitions are merged, see `rewind.core.order`
@@ -160,6 +161,13 @@ class SubscriptionState:
         self.version = 0  # the version of that stream after which the subscription starts
         self.start = StreamStart.CHECKPOINT
         self.window = min(WINDOW_BYTES_MAX, max(WINDOW_BYTES_MIN, WINDOWS_BYTES // self.partition_count))
+
+    def record_seen(self, known: dict[int, Seen]) -> None:
+        """Advance `known` to the last events of its feeds whose timestamps are known. Any thread may call this."""
+        for each in self.seen, *self.shared_seen:
+            for partition, seen in each.copy().items():
+                if seen.timestamp and seen > known.get(partition, NOTHING_SEEN):
+                    known[partition] = seen
 
     def make_feeds(self, random: Callable[[], float]) -> list["PartitionFeed"]:
         """Return a feed for each partition."""

@@ -228,7 +228,7 @@ class _Subscriber:
         checkpoint = self._cursor.checkpoint
         token = {"token": self._cursor.token} if self._cursor.token else {}
         message_id = self._cursor.token if self._has_token_ids and token else checkpoint
-        fields = {"checkpoint": checkpoint, **token, **self._seen.fields, "caught_up": self._caught_up}
+        fields = {"checkpoint": checkpoint, **token, **self._seen.fields(), "caught_up": self._caught_up}
         page.finish(b"id: %b\ndata: " % message_id.encode(), b"\n\n", **fields)
         self._is_writing = True
         await self._shared.sender.send(page, self._connection, self._send, self._on_piece)
@@ -281,12 +281,14 @@ class _Subscriber:
 
     async def _poll(self, subscription: AsyncSubscription, wait_s: float) -> Page | None:
         """Return a page if events come in time, and advance the cursor. A suspension may close the subscription."""
-        page = None
-        if first := await subscription.poll(1, wait_s):
+        page, control = None, SubscriptionControl(subscription)
+        first = await subscription.poll(1, wait_s)
+        control.record_seen(self._seen.events)  # The checkpoint also passes the events that the filter leaves out.
+        if first:
             page = self._new_page()
             page.add(first[0])
             self._seen.add(first[0])
-            buffered, size_max = SubscriptionControl(subscription).buffered(), self._limits.message_bytes
+            buffered, size_max = control.buffered(), self._limits.message_bytes
             while page.size < size_max and (event := next(buffered, None)) is not None:
                 page.add(event)
                 self._seen.add(event)

@@ -136,3 +136,16 @@ def test_seen_passes_after_its_event_is_deleted_and_a_malformed_one_is_refused_a
     assert caller.subscribe_status(seen=seen) == 200
     for wrong in "x", "@1", f"{seen}x", f"{cluster_and_context}/999:1@1", f"{cluster_and_context}/1:1,2:1@1":
         assert caller.subscribe_status(seen=wrong) == caller.post("/v1/poll", {}, group="g", seen=wrong).status == 400
+
+
+def test_seen_is_compared_in_each_partition(caller, store):
+    partitions = {store.partition_of(stream) for stream in "abcdefgh" if caller.append(stream)}
+    with caller.subscribe() as subscription:
+        seen = next(page["seen"] for page in iter(subscription.page, None) if page["caught_up"])
+    timestamps = seen.rpartition("@")[2].split(",")
+
+    statuses = [caller.subscribe_status(seen=seen.replace(each, "1")) for each in timestamps]
+
+    assert len(partitions) > 1
+    assert statuses == [410] * len(partitions)
+    assert caller.subscribe_status(seen=seen) == 200

@@ -1,7 +1,8 @@
 """Every kind of running reader gets `EventsLost` when a real node is put back to a snapshot."""
 
+import sqlite3
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 from app_examples.domain import CODEC, append
@@ -82,3 +83,56 @@ def test_every_reader_gets_the_error_and_no_later_event(make_cluster, monkeypatc
             assert not answer.json.get("events")
         assert answer.problem == worker.poll(seen=polled["seen"]).problem == (410, "EventsLost")
         assert caller.subscribe_status(after=page["checkpoint"], seen=page["seen"]) == 410
+
+
+def begin_second_history(cluster):
+    put_back(cluster, cluster.nodes[0])
+    with rewind.connect(cluster.serve().url, timeout=WAIT_MAX_S) as writer:
+        append(writer, "s", *range(100, 100 + 2 * LOST))
+
+
+def test_a_projection_that_retries_during_the_revert_gets_the_error_and_no_later_event(make_cluster, tmp_path):
+    cluster, applied, outage = make_cluster(1, partitions=2).serve(), [], []
+
+    @contextmanager
+    def begin():
+        if outage:
+            raise sqlite3.OperationalError("the database is away")
+        with closing(sqlite3.connect(tmp_path / "view.db")) as database, database:
+            database.execute("BEGIN IMMEDIATE")
+            yield database
+
+    with rewind.connect(cluster.url, timeout=WAIT_MAX_S) as store:
+        view = Projection(store, "view", CODEC, begin, lambda _, value, __: applied.append(value.n)).__enter__()
+        take_snapshot(cluster, cluster.nodes[0])
+        view.wait_for(append(store, "s", *range(LOST)).token, timeout=WAIT_MAX_S)
+        outage.append(True)
+        eventually(lambda: isinstance(view.error, sqlite3.OperationalError), "the projection retries")
+        begin_second_history(cluster)
+
+        outage.clear()
+        eventually(lambda: not view.is_running or len(applied) > LOST, "the projection has tried again")
+
+        with pytest.raises(rewind.EventsLost):
+            view.__exit__(None)
+    assert applied == list(range(LOST))
+
+
+@pytest.mark.parametrize("is_shared", [False, True], ids=["own feeds", "shared feeds"])
+def test_a_subscriber_that_returns_to_the_gateway_is_refused_if_its_filter_has_passed_lost_events(
+    make_cluster, monkeypatch, is_shared
+):
+    if is_shared:
+        monkeypatch.setattr("rewind.core.subscriptions.DEDICATED_FEEDS_MAX", 0)
+    cluster = make_cluster(1, partitions=2).serve()
+    with rewind.connect(cluster.url, timeout=WAIT_MAX_S) as store, in_thread(cluster.servers) as url:
+        append(store, "wanted", 0)
+        take_snapshot(cluster, cluster.nodes[0])
+        token = append(store, "s", *range(LOST)).token
+        with Caller(url).subscribe(prefix="wanted", ordered="false") as sent:
+            page = next(page for page in iter(sent.page, None) if rewind.has_reached(page["checkpoint"], token))
+
+    begin_second_history(cluster)
+
+    with in_thread(cluster.servers) as url:
+        assert Caller(url).subscribe_status(prefix="wanted", after=page["checkpoint"], seen=page["seen"]) == 410

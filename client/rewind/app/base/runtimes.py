@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 from rewind.aio.store import AsyncStore
 from rewind.blocking.store import Store
+from rewind.calls.steps import run_steps, run_steps_async
 from rewind.engine.cancellation import cancel_all, in_own_task, result_of
 from rewind.engine.clock import now_ns, sleep, time_limit_s
 from rewind.engine.thread_cleanup import close_thread_connections
@@ -60,6 +61,8 @@ async def resolve(value: Awaitable[T] | T) -> T:
 
 class Blocking:
     """A blocking store, with threads for concurrency."""
+
+    run_steps = staticmethod(run_steps)
 
     def __init__(self, store: Store) -> None:
         if not isinstance(store, Store):
@@ -137,6 +140,7 @@ class Asyncio:
 
     new_lock = staticmethod(asyncio.Lock)
     isolate = staticmethod(in_own_task)
+    run_steps = staticmethod(run_steps_async)
 
     def __init__(self, store: AsyncStore) -> None:
         if not isinstance(store, AsyncStore):

@@ -31,6 +31,8 @@ from rewind.app.projections.checkpoints.django_orm import DjangoCheckpoint, Djan
 from rewind.app.projections.checkpoints.drivers import first_line
 from rewind.app.projections.checkpoints.sql import SqlCheckpoint, SqliteCheckpoint
 from rewind.app.projections.databases import BUSY_PAUSE_S, Memory, SqliteFile
+from rewind.calls.seen_events import verify_seen
+from rewind.core.base.seen import Seen
 from rewind.core.feed import NOW
 from rewind.errors import Closed, InvalidArgument, RewindError, Unavailable
 from rewind.events import Event
@@ -112,6 +114,7 @@ class Runner(ABC):
         self._selection = selection
         self._last_start = ""
         self._has_started = False  # whether this `run` has found or created its checkpoint
+        self._seen = dict[int, Seen]()  # the last events of this run's earlier subscriptions, by partition
 
     @property
     def error(self) -> Exception | None:
@@ -179,7 +182,7 @@ class Runner(ABC):
 
     async def run(self) -> None:
         """Follow the context until `is_stopping` or a permanent error."""
-        pause_s, self._has_started = POLL_S, False
+        pause_s, self._has_started, self._seen = POLL_S, False, {}
         while not self.is_stopping:
             try:
                 async with self._checkpoint.kept_open():
@@ -243,7 +246,7 @@ class Runner(ABC):
         """Apply events as they come. Return at a stop, or if the stored checkpoint has gone back."""
         start, check_s, is_busy = await self._start(is_again=self._has_started), 0.0, False
         self._has_started = True
-        subscription: Any = await resolve(self._runtime.store.subscribe(after=start or None, **self._selection))
+        subscription = await self._subscribe(start)
         events: list[Event] = []  # They have arrived, and are not committed yet.
         arrived_s = 0.0
         try:
@@ -270,7 +273,17 @@ class Runner(ABC):
                     self.error = None
                 self._forget_failure_before(start)
         finally:
+            subscription._state.record_seen(self._seen)  # noqa: SLF001 - a checkpoint has no timestamps
             await resolve(subscription.close())
+
+    async def _subscribe(self, start: str) -> Any:
+        """Subscribe, unless the cluster has lost events that the read model may have."""
+        store: Any = self._runtime.store
+        if not start:
+            self._seen.clear()
+        steps = verify_seen(store._calls.origin, self._seen, store._calls.timeout_us)  # noqa: SLF001
+        await resolve(self._runtime.run_steps(steps, store._engine))  # noqa: SLF001
+        return await resolve(store.subscribe(after=start or None, **self._selection))
 
     async def _poll(self, subscription: Any, events: list[Event], timeout_s: float) -> bool:
         """Add the events that have arrived, about a batch at most, and return whether those were all."""

@@ -22,6 +22,9 @@ class Seen(NamedTuple):
     timestamp: int = 0
 
 
+NOTHING_SEEN = Seen()
+
+
 def events_lost(reader: str, partition: int, position: int) -> EventsLost:
     """Return the error for a reader whose last event is no longer at its position."""
     return EventsLost(

@@ -217,6 +217,7 @@ class SharedFeed:
         self.source = source
         self.subscribers: dict[Subscriber, None] = {}
         self.upstream: SubscriptionState | None = None  # its own subscription at a node; None until a head is known
+        self.seen: dict[int, Seen] = {}  # that of `upstream`
         self.published = 0  # receive buffers read this from other threads
         self._fanout = fanout
         self._host = host
@@ -387,7 +388,8 @@ class SharedFeed:
             source.origin, positions, Filter(None, source.prefix), from_leaders=source.from_leaders
         )
         self.upstream.window = first.subscription.window
-        self.upstream.seen[source.partition] = Seen(self._through)
+        self.seen[source.partition] = Seen(self._through)
+        self.upstream.seen = self.seen
         self.upstream.consumer, self.upstream.is_shared_feed = self, True
         self._host.add(self.upstream, now_us)
 
@@ -494,6 +496,7 @@ class Fanout:
                 shared = self.shared_feeds[source] = SharedFeed(source, self, self._host)
             subscriber = Subscriber(subscription, partition, shared, budget)
             subscribers.append(subscriber)
+            subscription.shared_seen.append(shared.seen)
             self._subscriber_count += 1
             shared.subscribers[subscriber] = None
             shared.schedule(subscriber)

@@ -118,7 +118,8 @@ class Polls:
             if (left_s := round(min(ends_s, last_s) - now_s, 3)) > 0
         }
         page = poll.page or Page(store, base64=False)
-        seen = membership.seen.fields if membership is not None and poll.receipts else {}
+        # A group goes back with its events, and skips none. With more partitions, the check would need all leaders.
+        seen = membership.seen.fields(1) if membership is not None and poll.receipts else {}
         return page.finish(stale=poll.stale, **seen, **({"expiring": expiring} if expiring else {}))
 
     def take_back(self, poll: Poll) -> None:

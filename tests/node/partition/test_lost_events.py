@@ -204,6 +204,34 @@ def test_late_acknowledgements_of_lost_events_do_not_settle_the_new_ones(world):
     assert successor.positions == list(range(seen - LOST + 1, last + 1))
 
 
+def test_late_acknowledgements_settle_nothing_although_a_new_claim_has_the_same_epoch(world):
+    snapshots = take_snapshots(world)
+    write(world, 1)  # In the second history, the new leader's first entry takes this index.
+    old = Member(world)
+    world.until(lambda: old.positions)
+    old.is_slow = True
+    seen = write(world, LOST)
+    world.until(lambda: seen in old.positions)
+    go_back(world, snapshots)
+    new = Member(world, world.clients[WRITER])
+    world.until(lambda: new.positions)
+    world.wait(2 * SECOND_US)
+    new.is_slow = True
+    last = write(world, 2 * LOST)
+    world.wait(2 * SECOND_US)
+    assert new.deliveries.claims[1].epoch == old.deliveries.claims[1].epoch
+    old.is_slow = False
+    old.work()
+
+    world.clients[READERS].resume()
+    world.wait(3 * SECOND_US)
+    world.clients[WRITER].pause(1000 * SECOND_US)
+    successor = Member(world)
+    world.until(lambda: last in successor.positions, 60 * SECOND_US)
+
+    assert successor.positions == list(range(last - 2 * LOST + 1, last + 1))
+
+
 @pytest.mark.parametrize("passed", [1, 2 * LOST], ids=["behind", "passed"])
 def test_a_member_gets_the_error_although_another_takes_its_partition_first(world, monkeypatch, passed):
     snapshots = take_snapshots(world)

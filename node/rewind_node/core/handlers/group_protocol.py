@@ -101,7 +101,7 @@ class GroupProtocol:
             case ClaimGroup():
                 handler.claim(client, message)
             case SettleGroup():
-                if refusal := self._compare_history(message, replica, handler):
+                if refusal := self._compare_history(client, message, replica, handler):
                     self._fail(client, message.request, *refusal, message.partition)
                 else:
                     handler.settle(client, message)
@@ -117,14 +117,15 @@ class GroupProtocol:
                 self._read(client, message, replica, lambda: handler.list_parked(client, message))
 
     def _compare_history(
-        self, message: SettleGroup, replica: DataPartition, handler: GroupRequestHandler
+        self, client: Client, message: SettleGroup, replica: DataPartition, handler: GroupRequestHandler
     ) -> tuple[Code, str] | None:
         """Return the refusal for an owner that has seen another history. A leader compares each claim once.
 
         A claim outlasts a revert of the disks, and its outcomes would then settle the events that have replaced theirs.
+        An epoch is a log index, so a claim of the new history may have the same, and only its connection differs.
         """
         key, seen = (message.context, message.group), (message.seen_position, message.seen_timestamp)
-        is_compared = handler.compared.get(key) == message.epoch
+        is_compared = handler.compared.get(key) == (client.route, message.epoch)
         if is_compared or not message.seen_timestamp or replica.index.groups.find(*key) is None:
             return None
 
@@ -132,7 +133,7 @@ class GroupProtocol:
             if replica.contradicts(message.context, *seen):
                 return Code.EVENTS_LOST, ANOTHER_EVENT
             if message.seen_position <= replica.index.position(message.context):
-                handler.compared[key] = message.epoch
+                handler.compared[key] = client.route, message.epoch
             return None
 
         try:

@@ -95,7 +95,8 @@ class GroupRequestHandler:
         self._since_us = now_us()
         # When each claim's lease was last renewed, by its grant or its owner's request.
         self._renewed_us: dict[GroupKey, int] = {}
-        self.compared: dict[GroupKey, int] = {}  # the epoch of the last claim whose owner has seen this log's events
+        # The connection and the epoch of the last claim whose owner has seen this log's events.
+        self.compared: dict[GroupKey, tuple[bytes, int]] = {}
         self.unproposed: list[PendingRequest] = []  # operations that wait to be logged
         self.due_us = 0  # when to log them
         self._logged: dict[int, list[PendingRequest]] = {}  # the requests in each unapplied entry, by its index

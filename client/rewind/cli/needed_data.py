@@ -40,7 +40,9 @@ def reasons_to_keep(status: Status, names: Collection[str]) -> list[str]:
 def _problem(row: Status, named: set[str], others: set[str]) -> str:
     """Return why a partition cannot do with the nodes `others`, or "" if it can. Nodes are given by ID."""
     voters = {each["node_id"] for each in row["replicas"] if each["voter"]}
-    in_sync = {each["node_id"] for each in row["replicas"] if each["in_sync"]}
+    # A leader counts a replica as in sync for a moment after it has left service.
+    serving = (each for each in row["replicas"] if each["role"] not in ("quarantined", "stopped"))
+    in_sync = {each["node_id"] for each in serving if each["in_sync"]}
     if row["leader"] is None:
         return "there is no leader"
     if len(voters & in_sync & others) < majority(len(voters)):

@@ -91,6 +91,18 @@ def test_a_node_that_has_just_lost_power_does_not_count(three, terminal):
     assert terminal.without("n3").code == 1
 
 
+def test_a_replica_that_has_just_been_quarantined_does_not_count(three, monkeypatch):
+    leader = three.leader(1)
+    damaged, other = (host for host in three.hosts if host is not leader)
+    monkeypatch.setattr("rewind_node.partition.repair.Repair.work", lambda _: None)
+
+    damaged.state.replicas[1].quarantine("a flipped bit")
+    damaged.state.touch(damaged.state.replicas[1])
+    three.until(lambda: "quarantined" in str(status(leader.state)["partitions"][1]))
+
+    assert keep_reasons(leader, other.name) == ["the other nodes are no majority in sync in partition 1"]
+
+
 def test_a_wait_ends_when_another_node_has_caught_up_or_at_its_timeout(three, terminal):
     away = three.hosts[1]
     away.crash()

@@ -22,6 +22,8 @@ from node_storage.corruption import flip
 from planted.compaction_scripts import PARTITION, lab
 
 from rewind_cluster.entry import Entry
+from rewind_cluster.names import CONTROL
+from rewind_cluster.protocol.client_messages import Operate, OperateDone
 from rewind_node.formation.outdated_logs import OutdatedLogs
 from rewind_node.formation.revert_detection import RevertDetector
 from rewind_node.health.status import status
@@ -87,6 +89,34 @@ def test_a_newer_disk_that_is_put_in_after_its_snapshot_has_run_is_kept(cluster,
 
     assert_is_kept(cluster)
     assert len(digests(cluster.hosts[1], partition)) == end
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_leaders")
+def test_a_node_that_keeps_its_data_can_be_removed_only_after_the_others_have_restarted(cluster):
+    def ask(verb, **arguments):
+        leader, client = cluster.await_leader(CONTROL), cluster.client(f"operator-{cluster.now_us}")
+        client.hello(leader)
+        return client.ask(leader, Operate, verb=verb, arguments={"node": "n2", **arguments}, dry_run=False)[0]
+
+    put_in(cluster, lose_first_history(cluster, first=8, second=1))
+    cluster.add_host("n4").start()
+    cluster.turns(3000)
+    refusals = [ask("node remove"), ask("node replace", successor="n4")]
+    cluster.hosts[1].crash()
+    cluster.turns(4000)
+    refusals.append(ask("node remove"))
+
+    assert all("n2 cannot go: it has stopped replicas" in str(each) for each in refusals)
+    assert "keep its disk, and start it" in str(status(cluster.hosts[0].state)["attention"])
+
+    for host in filter(lambda host: host.node, cluster.hosts):
+        host.crash(), host.start()
+        cluster.turns(3000)
+
+    assert isinstance(ask("node remove"), OperateDone)
+    becomes_well(cluster)
+    assert cluster.client().read("order-1") == ["common", "second-0"]
 
 
 @pytest.mark.slow

@@ -7,13 +7,15 @@ through partition 0's queue of map changes, and clients' appends run in between.
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from rewind_cluster.control_records import Change
+from rewind_cluster.control_records import Change, NodeState, StateChange
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.planning.forecast import Forecast, remarks_on
 from rewind_cluster.planning.limits import changed_limits
 from rewind_cluster.planning.operations import changes_for
 from rewind_cluster.protocol.client_messages import Code, Operate, OperateDone
 from rewind_node.access.user_files import UserFiles
+from rewind_node.formation.revert_detection import SEE_RUNBOOK
+from rewind_node.health.status import status
 from rewind_node.network.clients import Client
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.placement.controller import current_situation
@@ -59,6 +61,17 @@ def limit_context(state: State, control: ControlPartition, client: Client, messa
         control.change(validate, reply)
 
 
+def _check_leaving_nodes(state: State, changes: Sequence[Change]) -> None:
+    """Refuse to remove a node that may have the only copy of events, because no status would show that afterwards."""
+    leaving = {each.node for each in changes if isinstance(each, StateChange) and each.state is NodeState.LEAVING}
+    for row in status(state)["nodes"] if leaving else ():
+        if row["id"] in leaving and row["keeps_data"]:
+            raise InvalidArgumentError(
+                f"{row['name']} cannot go: it has stopped replicas after a revert, so some events may have only one "
+                f"copy; {SEE_RUNBOOK}"
+            )
+
+
 class _Command:
     """An operator command in progress."""
 
@@ -71,6 +84,7 @@ class _Command:
         situation = current_situation(state)
         situation = replace(situation, copy_rate=situation.copy_rate or TRANSFER_RATE_ASSUMED)
         changes = changes_for(message.verb, message.arguments, situation)
+        _check_leaving_nodes(state, changes)
         self._forecast = Forecast(situation, changes)
         self._remarks = remarks_on(message.verb, message.arguments, changes, situation)
         if message.verb in ("node remove", "node replace"):

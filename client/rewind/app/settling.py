@@ -14,7 +14,7 @@ from typing import Any
 
 from rewind.app.base.background import InTask, InThread
 from rewind.app.base.runtimes import now_s, resolve, run_blocking
-from rewind.app.base.timer_events import SIMULATED, check_datetime, present
+from rewind.app.base.timer_events import REACHED, SIMULATED, check_datetime
 from rewind.app.projections import AsyncProjection, Projection
 from rewind.app.projections.projection_worker import ProjectionWorker
 from rewind.app.projections.runner import POLL_S, Runner
@@ -48,7 +48,7 @@ def settle(
 
     Timers fire up to the time `now`, by default the present, each after the reactions to the earlier ones. With `now`,
     a simulated clock begins at the present and jumps to each timer. `Timer.after` counts from it, and reactors and
-    effects see it as the `time` of new events.
+    effects see it as the `time` of new events. After the call, `Timer.after` counts from `now` on the workers' stores.
 
     Raises `InvalidArgument` for workers that share a group or a checkpoint, for a chain that does not end within
     `max_rounds` steps, and if the workers add more than `max_events`. A timer for ever later times is no such chain.
@@ -79,7 +79,8 @@ class _Settling:
         groups = [(each.name, _origin(each)) for each in self._workers if isinstance(each, GroupWorker)]
         if shared := [group for group in groups if groups.count(group) > 1]:
             raise InvalidArgument(SHARED_NAME.format(shared[0][0]))
-        self._now_us = None if now is None else to_us(check_datetime("now", now))
+        self._now = None if now is None else check_datetime("now", now)
+        self._simulated = {each._runtime.store for each in self._workers if self._now}  # noqa: SLF001
         self._rounds_max, self._events_max = rounds_max, events_max
         self._subscriptions: dict[Origin, Any] = {}
         self._count = 0  # of the events that they have received
@@ -89,9 +90,14 @@ class _Settling:
         self._generations: list[tuple[int, float]] = []  # the time of each one's first timer, and of its firing
 
     async def run(self) -> None:
-        start = None if self._now_us is None else (datetime.now(UTC), not is_patched())
+        start = datetime.now(UTC)
+        end = self._now or start
         async with AsyncExitStack() as stack:
-            stack.callback(SIMULATED.reset, SIMULATED.set(start))
+            for store in self._simulated:
+                SIMULATED[store] = start, not is_patched()
+                stack.callback(SIMULATED.pop, store, None)
+                if REACHED.get(store, end) > end:  # Time does not go back, so another scenario begins.
+                    del REACHED[store]
             for origin, runtime in self._runtimes.items():
                 self._subscriptions[origin] = await resolve(runtime.store.subscribe(after=NOW, skip_expired=True))
                 stack.push_async_callback(lambda each: resolve(each.close()), self._subscriptions[origin])
@@ -103,6 +109,12 @@ class _Settling:
                 await self._react(members)
             for member in members if self._count else ():
                 await member.reach_present(STALL_S)  # The cluster must know it too, for the group's lag.
+            self._advance(end)
+
+    def _advance(self, time: datetime) -> None:
+        for store in self._simulated:
+            if (simulated := SIMULATED.get(store)) and time > simulated[0]:
+                SIMULATED[store], REACHED[store] = (time, False), max(time, REACHED.get(store, time))
 
     def _all(self, kind: type) -> list[Any]:
         return [each for each in self._workers if isinstance(each, kind)]
@@ -153,7 +165,7 @@ class _Settling:
 
     async def _fire_earliest(self) -> bool:
         """Fire the earliest timers that are due, and return whether there were any."""
-        now_us = to_us(datetime.now(UTC)) if self._now_us is None else self._now_us
+        now_us = to_us(self._now or datetime.now(UTC))
         workers = self._all(TimerWorker)
         if not (due := [(each, row) for each in workers for row in await each.due_by(now_us, self._take_new(each))]):
             return False
@@ -163,11 +175,11 @@ class _Settling:
             self._generation = timers
             await self._check_progress(first_us)
         together = [(worker, row) for worker, row in due if row.at_us < first_us + TOGETHER_US]
+        self._advance(from_us(first_us))  # A reactor that was started does not wait for its turn.
         for worker in workers:
             if rows := [row for each, row in together if each is worker]:
                 await worker.fire(rows)
-        if SIMULATED.get() and (last := from_us(max(row.at_us for _, row in together))) > present():
-            SIMULATED.set((last, False))
+        self._advance(from_us(max(row.at_us for _, row in together)))
         return True
 
     async def _check_progress(self, at_us: int) -> None:

@@ -86,7 +86,7 @@ async def test_an_invoice_that_is_paid_in_its_grace_is_not_collected(url, by_dur
     ]
 
 
-def test_an_effect_sees_the_simulated_time_and_its_commands_count_from_it_but_only_during_the_call(store):
+def test_an_effect_sees_the_simulated_time_and_its_commands_count_from_it_but_not_those_of_another_store(store, url):
     commands, times, at = commands_on(store), [], days_ahead(10)
     commands.execute("a", lambda _: [Added(1), Timer("t", at)])
     timers = Timers(commands, {"t": ring}, prefix="")
@@ -96,7 +96,8 @@ def test_an_effect_sees_the_simulated_time_and_its_commands_count_from_it_but_on
         commands.execute("b", lambda _: [Timer.after("t", 5 * DAY)] if isinstance(value, Rang) else [])
 
     settle(timers, Effects(store, "e", CODEC, perform, prefix="a", after=None), now=at)
-    commands.execute("c", lambda _: [Timer.after("t", DAY)])
+    with rewind.connect(url) as other:
+        commands_on(other).execute("c", lambda _: [Timer.after("t", DAY)])
 
     outside, inside = timers.pending()
     assert times == [next(store.read("a", after=1)).time, at]
@@ -228,3 +229,55 @@ def test_random_chains_have_the_same_order_as_in_time_that_really_passes(store, 
         for real, simulated in threads.map(orders, range(first_seed, first_seed + 4)):
             assert real == simulated
             assert len(real) > 2
+
+
+def names_in(commands, stream):
+    return [rang.name for rang in commands.load(stream).state]
+
+
+def test_a_duration_counts_from_where_the_last_call_has_ended(store):
+    commands = commands_on(store)
+    reactor = Reactor(
+        commands, "r", CODEC, lambda *_: {"b": lambda _: [Timer.after("t:14", 4 * DAY)]}, prefix="a", after=None
+    )
+    workers = reactor, Timers(commands, {"t": ring}, prefix="b")
+    commands.execute("b", lambda _: [Timer.after("t:12", 12 * DAY)])
+
+    settle(*workers, now=days_ahead(10))
+    commands.execute("b", lambda _: [Timer.after("t:15", 5 * DAY)])
+    append(store, "a", 1)
+    settle(*workers, now=days_ahead(13))
+    by_day_13 = names_in(commands, "b")
+    settle(*workers, now=days_ahead(16))
+
+    assert (by_day_13, names_in(commands, "b")) == (["t:12"], ["t:12", "t:14", "t:15"])
+
+
+@pytest.mark.parametrize(
+    ("timer_for", "days"),
+    [(lambda event: Timer("t", event.time + DAY), 10), (lambda _: Timer.after("t", DAY), 2)],
+    ids=["from the time of the event", "with an earlier now"],
+)
+def test_a_second_scenario_on_one_store_can_begin_at_the_present(store, timer_for, days):
+    commands = commands_on(store)
+    reactor = Reactor(commands, "r", CODEC, lambda _, e: {"b": lambda _: [timer_for(e)]}, prefix="a", after=None)
+
+    for each in 10, days:
+        append(store, "a", 1)
+        settle(reactor, Timers(commands, {"t": ring}, prefix="b"), now=days_ahead(each))
+
+    assert names_in(commands, "b") == ["t", "t"]
+
+
+def test_a_reactor_that_was_started_has_the_simulated_time_too(store):
+    commands, at = commands_on(store), days_ahead(10)
+    commands.execute("a", lambda _: [Timer("t", at)])
+    timers = Timers(commands, {"t": ring}, prefix="")
+
+    def react(_, event):
+        return {"b": lambda _: [Timer.after("t:1", 5 * DAY), Timer("t:2", event.time + 5 * DAY)]}
+
+    with Reactor(commands, "r", CODEC, react, prefix="a", after=None) as reactor:
+        settle(reactor, timers, now=at + DAY)
+
+    assert [each.at for each in timers.pending()] == [at + 5 * DAY] * 2

@@ -1,9 +1,9 @@
 """Timers as they are decided and stored. A `$timers` event lists all pending timers of its stream; the last counts."""
 
 from collections.abc import Mapping, Sequence
-from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -19,8 +19,11 @@ TIMERS_MAX = 64
 NAME_LENGTH_MAX = 255
 DELAY_MAX = timedelta(days=365_250)  # It keeps a timer within the years 1 to 9999.
 
-# In `settle`: the simulated time, and whether that is still the real time at which the call began.
-SIMULATED: ContextVar[tuple[datetime, bool] | None] = ContextVar("simulated time", default=None)
+# By store, during `settle`: the simulated time, and whether that is still the real time at which the call began.
+SIMULATED = WeakKeyDictionary[object, tuple[datetime, bool]]()
+# By store, the time that `settle` has reached. Only durations go on from there: a test whose timers are computed from
+# `event.time` may run one scenario after another on a store, each up to the same `now`.
+REACHED = WeakKeyDictionary[object, datetime]()
 _decode = msgspec.json.Decoder(dict[str, datetime]).decode
 
 
@@ -78,14 +81,15 @@ class _Keep(Timer):
         return "Timer.keep()"
 
 
-def present() -> datetime:
-    """Return the simulated time, or else the real one."""
-    return simulated[0] if (simulated := SIMULATED.get()) else datetime.now(UTC)
+def present(store: object) -> datetime:
+    """Return the time from which a store's durations count."""
+    now = simulated[0] if (simulated := SIMULATED.get(store)) else datetime.now(UTC)
+    return max(now, REACHED.get(store, now))
 
 
-def as_simulated(event: Event) -> Event:
+def as_simulated(store: object, event: Event) -> Event:
     """Return an event with its simulated time. That is the present, because the clock waits for all reactions."""
-    if not (simulated := SIMULATED.get()):
+    if not (simulated := SIMULATED.get(store)):
         return event
     now, is_real_start = simulated
     if is_real_start and event.time <= now:  # It was stored before the call.
@@ -103,10 +107,12 @@ def check_datetime(what: str, time: object, advice: str = "") -> datetime:
         raise InvalidArgument(f"{what} is outside the years 1 to 9999 in UTC") from None
 
 
-def timers_to_write(pending: Mapping[str, datetime], decision: Sequence[object]) -> dict[str, datetime] | None:
+def timers_to_write(
+    pending: Mapping[str, datetime], decision: Sequence[object], now: datetime
+) -> dict[str, datetime] | None:
     """Return the content of a decision's `$timers` event, or None if it needs none."""
     timers, changes = dict(pending), [each for each in decision if isinstance(each, Timer)]
-    start = max([present(), *(each.at for each in changes[:1] if isinstance(each, Fired))])  # A test may fire early.
+    start = max([now, *(each.at for each in changes[:1] if isinstance(each, Fired))])  # A test may fire early.
     for change in changes:
         if isinstance(change, _Cancel):
             timers.pop(change.name, None)

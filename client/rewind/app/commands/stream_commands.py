@@ -15,7 +15,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 from rewind.app.base.deadline import Deadline
 from rewind.app.base.interrupts import is_interrupt
 from rewind.app.base.runtimes import Runtime, now_s, resolve
-from rewind.app.base.timer_events import Fired, Timer, encode_timers, timers_to_write
+from rewind.app.base.timer_events import Fired, Timer, encode_timers, present, timers_to_write
 from rewind.app.codec import Metadata
 from rewind.app.commands.cache import TRUSTED_S, Cache, Folded, Frozen
 from rewind.app.commands.command_ids import CommandId, event_ids, key_of
@@ -274,7 +274,8 @@ class _Command(Generic[S, E]):
     def _draft(self, stream: str, decision: Sequence[Any]) -> _Draft | None:
         entry, model, request = self._entries[stream], self._model, self._request
         decided = [each for each in decision if not isinstance(each, Timer)]
-        timers = timers_to_write(entry.timers, decision) if len(decided) < len(decision) else None
+        has_timers = len(decided) < len(decision)
+        timers = timers_to_write(entry.timers, decision, present(self._runtime.store)) if has_timers else None
         if not decided and timers is None:
             if not request.is_reaction:
                 return None

@@ -39,7 +39,7 @@ def reaction(executor: Executor[Any, Any], name: str, react: Callable[[Any, Even
         raise InvalidArgument("react must be a plain function of (value, event), also with asyncio")
 
     async def run(value: object, cause: Event) -> None:
-        commands = react(value, as_simulated(cause))
+        commands = react(value, as_simulated(executor.runtime.store, cause))
         if not isinstance(commands, Mapping) or not all(map(callable, commands.values())):
             raise InvalidArgument("react must return a mapping of streams to `decide` functions, or {} to do nothing")
         metadata = executor.model.propagated(cause.metadata) | {"causation_id": f"{cause.stream}:{cause.version}"}
@@ -56,6 +56,6 @@ def effect(runtime: Runtime, name: str, perform: Callable[[Any, Event, str], obj
 
     async def run(value: object, cause: Event) -> None:
         [key] = event_ids(key_of(f"{cause.version}:{cause.timestamp}", "effect", context, name, cause.stream), 1)
-        await runtime.call_hook(perform, value, as_simulated(cause), str(key))
+        await runtime.call_hook(perform, value, as_simulated(runtime.store, cause), str(key))
 
     return Action("effect worker", runtime, CONCURRENCY, run)

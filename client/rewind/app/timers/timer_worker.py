@@ -21,7 +21,7 @@ from rewind.app.base.interrupts import is_interrupt
 from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import now_s
 from rewind.app.base.spans import in_span, span_opener
-from rewind.app.base.timer_events import SIMULATED, Fired, Timer, timers_to_write
+from rewind.app.base.timer_events import Fired, Timer, present, timers_to_write
 from rewind.app.commands.cache import Folded
 from rewind.app.commands.stream_commands import TIMEOUT_S, Executor, check_list
 from rewind.app.projections.runner import Apply, Runner, origin_of, present_checkpoint
@@ -121,8 +121,8 @@ class TimerWorker(Runner):
         with suppress(InvalidArgument):
             if not (stored := await super().prepare()):
                 return stored
-            present = await present_checkpoint(self._runtime)
-            if origin_of(stored) == origin_of(present) and has_reached(present, stored):
+            heads = await present_checkpoint(self._runtime)
+            if origin_of(stored) == origin_of(heads) and has_reached(heads, stored):
                 return stored
         log.warning("the index of %r is from another context or from before a restore, so it is rebuilt", self.name)
         await self.rebuild(partial(self._runtime.offload, self._index.clear))
@@ -216,13 +216,12 @@ class TimerWorker(Runner):
         self, rows: Sequence[Row], now_us: int, *, may_stop: bool = False
     ) -> list[tuple[Row, _Attempt]]:
         """Attempt the rows, those of a stream in order, and return each with its result."""
-        by_stream, simulated = defaultdict[str, list[Row]](list), SIMULATED.get()
+        by_stream = defaultdict[str, list[Row]](list)
         for row in sorted(rows, key=attrgetter("at_us")):
             by_stream[row.stream].append(row)
 
         async def attempt(own: list[Row]) -> list[tuple[Row, _Attempt]]:
             turn = _Turn(now_us)
-            SIMULATED.set(simulated)  # A new thread has not inherited it.
             # During an outage, a stop would otherwise wait for the timeouts of a whole round.
             return [
                 (row, await self._attempt(turn, row))
@@ -300,7 +299,7 @@ class TimerWorker(Runner):
             turn.handler_error = error
             raise
         decision = [Fired(timer.name, timer.at), *decision]
-        again = timers_to_write({}, decision) or {}
+        again = timers_to_write({}, decision, present(self._runtime.store)) or {}
         if timer.name in again and again[timer.name] <= timer.at:
             raise InvalidArgument(f"timer {timer.name!r} may be set again only for a later time")
         return [decision]

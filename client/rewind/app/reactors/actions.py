@@ -5,10 +5,11 @@ Their keys must never change. Erasure removes an ID, and an expired stream uses 
 
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 from rewind.app.base.background import check_function
-from rewind.app.base.runtimes import CONCURRENCY, Runtime
+from rewind.app.base.runtimes import CONCURRENCY, Blocking, Runtime
 from rewind.app.base.timer_events import as_simulated
 from rewind.app.commands.command_ids import event_ids, key_of
 from rewind.app.commands.stream_commands import Executor, on_state
@@ -51,11 +52,18 @@ def reaction(executor: Executor[Any, Any], name: str, react: Callable[[Any, Even
 
 def effect(runtime: Runtime, name: str, perform: Callable[[Any, Event, str], object]) -> Action:
     """Return an effect worker's action. All calls of a batch begin at once, before their partition can have moved."""
-    check_function(runtime, "perform", "value, event, key", perform, "AsyncEffects")
+    for each in perform, type(perform).__call__:
+        check_function(runtime, "perform", "value, event, key", each, "AsyncEffects")
     context = runtime.store._target.context  # noqa: SLF001 - no public attribute has its name
 
     async def run(value: object, cause: Event) -> None:
         [key] = event_ids(key_of(f"{cause.version}:{cause.timestamp}", "effect", context, name, cause.stream), 1)
-        await runtime.call_hook(perform, value, as_simulated(runtime.store, cause), str(key))
+        call = partial(perform, value, as_simulated(runtime.store, cause), str(key))
+        if not isinstance(runtime, Blocking):
+            await runtime.call_hook(call)
+        elif inspect.isawaitable(result := call()):
+            if inspect.iscoroutine(result):
+                result.close()
+            raise InvalidArgument("perform returns an awaitable: use AsyncEffects")
 
     return Action("effect worker", runtime, CONCURRENCY, run)

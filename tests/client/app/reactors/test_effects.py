@@ -167,3 +167,15 @@ def generator(*_):
 def test_mistakes_are_refused_at_the_start(store, mistake):
     with pytest.raises(InvalidArgument):
         Effects(**{"store": store, "name": "e", "codec": CODEC, "perform": refuse, "after": None} | mistake)
+
+
+def test_a_blocking_worker_refuses_a_coroutine_however_it_is_made(store):
+    class Mailer:
+        __call__ = asynchronous
+
+    append(store, "s", 1)
+
+    with pytest.raises(InvalidArgument, match="use AsyncEffects"):
+        Effects(store, "e", CODEC, Mailer(), after=None)
+    with pytest.raises(InvalidArgument, match="use AsyncEffects"):
+        settle(Effects(store, "e", CODEC, lambda *_: asyncio.sleep(1), after=None))

@@ -1,6 +1,7 @@
 """The loop of a reactor or an effect worker: it takes events from a consumer group, acts on them, and acknowledges."""
 
 import logging
+import math
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager
@@ -14,7 +15,7 @@ from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import now_s, resolve
 from rewind.app.base.spans import in_span
 from rewind.app.codec import Codec, Erased
-from rewind.app.projections.runner import positions_of, present_checkpoint
+from rewind.app.projections.runner import STALL_S, positions_of, present_checkpoint
 from rewind.app.reactors.actions import Action
 from rewind.app.reactors.declared_types import DeclaredTypes, OtherVersionsEvent
 from rewind.arguments import check_flag, check_group, check_max_attempts, check_prefix, check_timeout
@@ -32,6 +33,7 @@ from rewind.errors import (
     ProtocolError,
     RewindError,
     StorageFull,
+    Unavailable,
 )
 from rewind.events import Event
 from rewind_cluster.protocol.group_messages import Wanted
@@ -73,7 +75,7 @@ class GroupWorker:
         check_prefix(membership.prefix)
         check_max_attempts(membership.max_attempts)
         self.name = check_group(name)
-        self.error: Exception | None = None
+        self._error: Exception | None = None
         self.is_stopping = False
         self._title = f"{action.kind} {self.name!r}"
         self._action, self._runtime = action, action.runtime
@@ -87,6 +89,18 @@ class GroupWorker:
         self._failures: dict[tuple[int, str], Exception] = {}  # of the events that wait for a retry, by their streams
         self._is_in_caller = False  # whether it is a copy that works only while it is asked to catch up
         self._settled = Counter[str]()  # for `reach`, the last settled position of a stream
+        self._batch_began_s = math.inf  # finite only during a batch
+
+    @property
+    def error(self) -> Exception | None:
+        """A batch that stands still, or else the last failure. The worker itself is blocked in that batch."""
+        if (open_s := now_s() - self._batch_began_s) < STALL_S or (self._error and _is_outage(self._error)):
+            return self._error
+        return Unavailable(f"{self._title} has been in one batch for {open_s:.0f} s: all streams wait for a slow call")
+
+    @error.setter
+    def error(self, error: Exception | None) -> None:
+        self._error = error
 
     async def check(self) -> None:
         """Join the group. With `NOW` that cannot be left to `run`, which would miss what is appended meanwhile."""
@@ -102,7 +116,7 @@ class GroupWorker:
             while not self.is_stopping:
                 await (self._work() if self._group else self._try_to_join())
         except Exception as error:
-            self.error = error
+            self._error = error
             level = logging.INFO if isinstance(error, Closed) else logging.ERROR
             log.log(level, "%s ends: %s", self._title, describe(error))
             raise
@@ -167,8 +181,8 @@ class GroupWorker:
     async def _settle_next(self, wait_s: float) -> Event | None:
         """React to one event in the caller's thread, which may have a test's transaction. A failure is no attempt."""
         if not self._is_in_caller:  # `run` does that.
-            if self.error:
-                raise self.error
+            if self._error:
+                raise self._error
             await self._runtime.sleep(CATCH_UP_POLL_S)
             return None
         if not (deliveries := await resolve(self._group.poll(1, wait_s))):
@@ -188,7 +202,7 @@ class GroupWorker:
         except RewindError as error:
             if not _is_outage(error):
                 raise
-            self.error = error
+            self._error = error
             log.error("%s will try again to join its group: %s", self._title, error)
             await self._runtime.sleep(OUTAGE_PAUSE_S)
 
@@ -224,7 +238,7 @@ class GroupWorker:
         return bool(assigned) and assigned <= status.partitions.keys()
 
     async def _leave(self) -> None:
-        group, self._group = self._group, None
+        group, self._group, self._batch_began_s = self._group, None, math.inf
         self._failures.clear()
         if group:
             await resolve(group.close())
@@ -232,7 +246,9 @@ class GroupWorker:
     async def _work(self) -> None:
         if deliveries := await resolve(self._group.poll(self._batch_events, POLL_S)):
             settle = partial(self._settle, await self._types.obstacles(each.event for each in deliveries))
+            self._batch_began_s = now_s()
             errors = await self._runtime.map(settle, deliveries)
+            self._batch_began_s = math.inf
             for delivery, error in zip(deliveries, errors, strict=True):
                 source = delivery.event.partition, delivery.event.stream
                 self._failures.pop(source, None)
@@ -244,7 +260,7 @@ class GroupWorker:
         if self._failures:
             own = self._group.partitions
             self._failures = {source: error for source, error in self._failures.items() if source[0] in own}
-        self.error = next(reversed(self._failures.values()), None)
+        self._error = next(reversed(self._failures.values()), None)
         if deliveries and self._batch_events == 1:
             await self._runtime.sleep(OUTAGE_PAUSE_S)
 

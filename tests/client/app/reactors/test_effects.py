@@ -179,3 +179,16 @@ def test_a_blocking_worker_refuses_a_coroutine_however_it_is_made(store):
         Effects(store, "e", CODEC, Mailer(), after=None)
     with pytest.raises(InvalidArgument, match="use AsyncEffects"):
         settle(Effects(store, "e", CODEC, lambda *_: asyncio.sleep(1), after=None))
+
+
+def test_a_call_that_hangs_is_reported_until_it_returns(store, monkeypatch):
+    monkeypatch.setattr(reactor_worker, "STALL_S", 0)
+    may_end = threading.Event()
+    append(store, "s", 1)
+
+    with Effects(store, "e", CODEC, lambda *_: may_end.wait(WAIT_S), after=None) as effects:
+        until(lambda: "has been in one batch" in str(effects.error))
+        with pytest.raises(rewind.DeadlineExceeded):  # It is no failure, so a caller goes on waiting.
+            effects.catch_up(timeout=0.1)
+        may_end.set()
+        until(lambda: effects.error is None)

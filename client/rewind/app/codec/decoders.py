@@ -19,7 +19,7 @@ from rewind.app.base.logs import log
 from rewind.app.codec.comparison import Comparison
 from rewind.app.codec.fields import Field, is_model, stored_fields
 from rewind.app.codec.id_types import read_id
-from rewind.app.codec.serialization import quiet_serializer
+from rewind.app.codec.serialization import USE_MODEL, quiet_serializer
 from rewind.app.codec.user_code import inspect_class, reads_clock
 from rewind.errors import InvalidArgument
 
@@ -164,8 +164,8 @@ def _why_unreadable(cls: type, error: Exception) -> str:
     with ignoring_errors():  # An annotation may name what does not exist.
         hints = get_type_hints(cls, include_extras=True)
         name = next(each.name for each in stored_fields(cls) or () if not succeeds(_decoder, hints[each.name]))
-        advice = "in a union of classes use structs with a `tag`, or make the event a pydantic model"
-        return f"field {name} of {cls.__name__} cannot be read from JSON ({error}): {advice}"
+        advice = "in a union of classes use structs with a `tag`" if "union" in str(error) else "declare a plain type"
+        return f"field {name} of {cls.__name__} cannot be read from JSON ({error}): {advice}, or {USE_MODEL}"
     return f"{cls.__name__} cannot be read from JSON: {error}"
 
 

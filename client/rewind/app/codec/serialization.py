@@ -15,6 +15,7 @@ from rewind.app.codec.id_types import is_id_type, plain_id
 from rewind.app.codec.user_code import reads_clock
 
 PATH_LENGTH_MAX = 100  # An error's path ends here, because an object may contain itself.
+USE_MODEL = "make the event a pydantic model, in which a class of your own may need `__get_pydantic_core_schema__`"
 _ARRAYS = list, tuple, set, frozenset
 
 
@@ -39,7 +40,7 @@ def quiet_serializer(cls: Any) -> Callable[[Any], bytes]:
 
 def why_unstorable(event: Any) -> str:
     """Return which field of an event `serialize` fails at, and the way out. Keys are data, and so are not named."""
-    value, path, advice = event, "", "make the event a pydantic model, which stores more types"
+    value, path, advice = event, "", USE_MODEL
     if is_model(cls := type(event)):
         dump = partial(event.model_dump_json, warnings=False)
         path = next((name for name in cls.model_fields if not succeeds(dump, include={name})), "model_extra")

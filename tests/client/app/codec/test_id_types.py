@@ -287,3 +287,25 @@ def test_a_report_names_the_way_to_ignore_a_key(store):
 
     assert "give ignore=['Card.key']" in str(Codec(Card).check(store.read("s")))
     assert Codec(Card).check(store.read("s"), ignore=["Card.key"])
+
+
+def test_a_constraint_on_an_id_type_gets_no_advice_on_unions():
+    with pytest.raises(InvalidArgument, match=r"field id of Holder .*: declare a plain type") as refusal:
+        Codec(holder(Annotated[Name, msgspec.Meta(max_length=5)]))
+
+    assert "union" not in str(refusal.value)
+    assert Codec(holder(Annotated[str, msgspec.Meta(max_length=5)]))
+
+
+def test_the_advice_to_use_a_model_says_what_an_own_class_needs_there():
+    class Weight(float):
+        @classmethod
+        def __get_pydantic_core_schema__(cls, _, handler):
+            return handler(Annotated[float, pydantic.AfterValidator(lambda value: cls(value))])  # noqa: PLW0108
+
+    for annotation in Weight, Weight | Name:
+        with pytest.raises(InvalidArgument, match="__get_pydantic_core_schema__"):
+            Codec(cls := holder(annotation)).encode(cls(Weight(1)))
+
+    model = pydantic.create_model("Holder", id=(Weight, ...))
+    assert Codec(model).encode(model(id=Weight(1)))

@@ -8,9 +8,9 @@
 # ends only after `kubectl delete node MACHINE`.
 #
 #     kubectl exec rewind-0 -- rewind status
-#     kubectl scale statefulset/rewind --replicas 0
-#     kubectl wait pod --selector app.kubernetes.io/name=rewind --for=delete --timeout=10m
-#     kubectl delete pvc data-rewind-1 data-rewind-2
+#     kubectl scale statefulset/rewind --replicas 0 &&
+#         kubectl wait pod --selector app.kubernetes.io/name=rewind --for=delete --timeout=10m &&
+#         kubectl delete pvc data-rewind-1 data-rewind-2
 #
 # Take a snapshot of the surviving volumes. Then run this in this folder. Repeat `kubectl logs` if the pod has not
 # started yet, and keep its output. If that shows an error, correct this file and start over at `--replicas 0`, because

@@ -110,9 +110,11 @@ class FakeKubernetes:
             if not line.startswith("kubectl "):
                 output += self._bash(line)
                 continue
-            words, _, file = line.removeprefix("kubectl ").partition(" > ")
+            first, *rest = line.split(" && ")
+            words, _, file = first.removeprefix("kubectl ").partition(" > ")
             printed = self.kubectl(*self._bash(f"printf '%s\\0' {words}").split("\0")[:-1])
             output += self._bash(f"cat > {file}", printed) if file else printed
+            output += self.shell(rest)
         return output
 
     def kubectl(self, verb: str, *words: str) -> str:

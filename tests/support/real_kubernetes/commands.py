@@ -11,7 +11,7 @@ OLD_VERSION, OLD_RELEASE = "0.8.0", "ce23a23d944cac1b2ffb9ae92ecf71d64950d002"
 
 
 def _lines(text: str) -> list[str]:
-    return re.sub(r"\\\n *", "", textwrap.dedent(text)).splitlines()
+    return re.sub(r"&&\n *", "&& ", re.sub(r"\\\n *", "", textwrap.dedent(text))).splitlines()
 
 
 def block(page: str, title: str) -> list[str]:

@@ -4,16 +4,19 @@ import json
 import re
 import shutil
 import subprocess
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 from itertools import count
 
 import pytest
 from real_nodes.cluster import WAIT_MAX_S, eventually
-from real_nodes.guides import block, holds, shell_environment
+from real_nodes.guides import DOCS, block, holds, shell_environment
 from real_nodes.keyed_cluster import command
 from real_nodes.runbook import RUNBOOK, STREAMS, append, give_up_data, put_back, run, script, stored, take_snapshot
 from real_nodes.shell import run_script
 
+from rewind_cluster.entry import RECORDS, Entry
+from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.tools.local.demo import free_port_base
 
 pytestmark = pytest.mark.processes
@@ -184,27 +187,77 @@ def a_newer_disk_is_put_in(cluster):
     return named_values(" ".join(cluster.status_of(n3)["attention"]))
 
 
+@contextmanager
+def started_alone(cluster, node, words, log=None):
+    """Run a diverged node alone, and yield the ports that it has in place of the runbook's."""
+    ports = dict(zip(("7170", "7171", "7172"), count(free_port_base(1)), strict=False))
+    start_alone = script("reverted: start alone", cluster, node, **words, **ports)
+    start_alone = start_alone.replace("rewind-node run", "exec rewind-node run")
+    with subprocess.Popen(["/bin/bash", "-e", "-c", start_alone], env=shell_environment(), stderr=log) as alone:
+        try:
+            yield ports
+        finally:
+            alone.terminate()
+
+
 @pytest.mark.parametrize("begin", [a_holder_returns, a_newer_disk_is_put_in])
 def test_the_events_of_a_first_history_are_exported_and_the_second_goes_on(cluster, begin):
     n1 = cluster.nodes[0]
     words = begin(cluster)
 
     cluster.stop()
-    ports = dict(zip(("7170", "7171", "7172"), count(free_port_base(1)), strict=False))
-    start_alone = script("reverted: start alone", cluster, n1, **words, **ports)
-    start_alone = start_alone.replace("rewind-node run", "exec rewind-node run")
-    with subprocess.Popen(["/bin/bash", "-e", "-c", start_alone], env=shell_environment()) as alone:
-        try:
-            asking = ("--servers", f"127.0.0.1:{ports['7170']}", "status", "--wait")
-            assert command(*asking).code == 0
-            run("reverted: export", cluster, n1, **words, **ports)
-        finally:
-            alone.terminate()
+    with started_alone(cluster, n1, words) as ports:
+        assert command("--servers", f"127.0.0.1:{ports['7170']}", "status", "--wait").code == 0
+        run("reverted: export", cluster, n1, **words, **ports)
     for node in cluster.nodes:
         run("reverted: recover without n1", cluster, node, **words)
     cluster.serve()
 
     exported = map(json.loads, (n1.directory.parent / "first-history.jsonl").read_text().splitlines())
     assert sorted(event["stream"] for event in exported if event.get("type") == "New") == STREAMS
+    assert "all is well" in run("reverted: wait", cluster, n1)
+    assert stored(cluster) == ("Old", "Second")
+
+
+def join_histories(node, other, partition):
+    """Continue a log with a gap and another node's last append, as a leader of the same term would.
+
+    Real elections cannot be made to repeat a term. The simulator gets there by itself, in `test_reverted_disks.py`.
+    """
+
+    def entries(store):
+        return [Entry.decode(data) for data in store.scan_entries(partition, 1, store.last_index(partition))]
+
+    with closing(DataDirectory.open(other.directory)) as directory:
+        *_, second = (entry for entry in entries(directory.store) if entry.event_count)
+    with closing(DataDirectory.open(node.directory)) as directory:
+        last = entries(directory.store)[-1]
+        removed = Entry.build(RECORDS, last.term, last.index + 1, last.last_timestamp + 1, last.digest)
+        gap = removed.as_gap(removed.index, last.digest, horizon=removed.index + 2)
+        events = {name: getattr(second, name) for name in ("context", "first_position", "event_count")}
+        rest = Entry.build(
+            RECORDS, gap.term, gap.index + 1, gap.timestamp + 1, gap.digest, bytes(second.body), **events
+        )
+        horizon = Entry.build(RECORDS, rest.term, gap.horizon, rest.last_timestamp + 1, rest.digest)
+        directory.store.append_entries(partition, [gap, rest, horizon])
+        directory.store.commit()
+
+
+def test_a_first_history_that_cannot_be_served_is_dumped_and_the_second_goes_on(cluster, tmp_path):
+    n1, _, n3 = cluster.nodes
+    (dump,) = re.findall(r"`(rewind-node dump \S+-kept --events)`", (DOCS / RUNBOOK).read_text("utf-8"))
+    words = a_holder_returns(cluster)
+    cluster.stop()
+    join_histories(n1, n3, partition=1)
+
+    with (log := tmp_path / "alone.log").open("wb") as file, started_alone(cluster, n1, words, file):
+        eventually(lambda: log.read_bytes().count(b"damaged and under quarantine") > 1, "the quarantine is repeated")
+    lines = run_script(dump.replace("/var/lib/rewind", str(n1.directory))).splitlines()
+    for node in cluster.nodes:
+        run("reverted: recover without n1", cluster, node, **words)
+    cluster.serve()
+
+    appends = [each for line in lines for each in json.loads(line).get("appends", ())]
+    assert sorted(each["stream"] for each in appends if each["events"][0]["type"] == "New") == STREAMS
     assert "all is well" in run("reverted: wait", cluster, n1)
     assert stored(cluster) == ("Old", "Second")

@@ -1,8 +1,9 @@
-"""The manual's procedure for more partitions, and the last steps of a restore, on real nodes."""
+"""The manual's procedures for more partitions and for standbys, and the last steps of a restore, on real nodes."""
 
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 from real_nodes.cluster import WAIT_MAX_S
 from real_nodes.keyed_cluster import KeyedCluster, command, key_command
+from real_nodes.shell import run_script
 
 import rewind
 
@@ -45,7 +47,40 @@ def shell(cluster, node, names, variables):
 
 
 def run(cluster, *names, node=0, **variables):
-    return subprocess.check_output(**shell(cluster, cluster.nodes[node], names, variables), timeout=WAIT_MAX_S)
+    settings = "".join(f"{name}={shlex.quote(value)}\n" for name, value in variables.items())
+    return run_script(settings + shell(cluster, cluster.nodes[node], names, {})["args"][-1])
+
+
+def follow(cluster, name, words, node=0, **variables):
+    """Run a standby until it prints a line with these words, and return that line."""
+    following = shell(cluster, cluster.nodes[node], ("prepare", name), variables)
+    with subprocess.Popen(**following, stdout=subprocess.PIPE, process_group=0) as standby:
+        try:
+            return next(line for line in standby.stdout if words in line)
+        finally:
+            os.killpg(standby.pid, signal.SIGTERM)
+            standby.stdout.read()
+
+
+class SeededCluster(KeyedCluster):
+    """A cluster whose first `seed_count` nodes are the seeds."""
+
+    seed_count = 3
+
+    def _flags(self, node):
+        flags = super()._flags(node)
+        flags[flags.index("--seeds") + 1] = ",".join(each.peer_address for each in self.nodes[: self.seed_count])
+        return flags
+
+
+def streams_when_well(cluster):
+    """Wait until all is well with all nodes and three copies, and return the stream of each event."""
+    assert "all is well" in run(cluster, "wait")
+    status = json.loads(cluster.admin("status", "--json"))
+    assert len(status["nodes"]) == len(cluster.nodes)
+    assert min(len(row["replicas"]) for row in status["partitions"]) >= 3
+    with rewind.connect(cluster.url, credentials=cluster.key, timeout=WAIT_MAX_S) as store:
+        return sorted(event.stream for event in store.read_all())
 
 
 def test_an_encrypted_backup_is_split_into_a_cluster_with_another_key(tmp_path):
@@ -77,27 +112,24 @@ def test_an_encrypted_backup_is_split_into_a_cluster_with_another_key(tmp_path):
         assert "all is well" in run(new, "wait")
 
 
-def test_a_cluster_is_split_on_its_own_machines_and_a_separated_append_is_named(tmp_path):
+def test_a_cluster_is_split_on_its_own_machines_with_a_warning_and_the_split_is_undone(tmp_path):
     (repository := tmp_path / "repository").mkdir()
     backup = ("--json", "backup", "run", repository, "--backup-key", key_command(tmp_path / "backup.key"))
     event = rewind.NewEvent("Placed", b"{}")
 
-    with KeyedCluster(tmp_path) as cluster:
+    with SeededCluster(tmp_path, nodes=4) as cluster:
         user = cluster.serve().user("shop", "--read", "default", "--append", "default")
         with rewind.connect(credentials=user, timeout=WAIT_MAX_S) as store:
             together = [name for name in "abcdefghijkl" if store.partition_of(name) == 1]
             store.append_many([(name, event, 0) for name in together])
             list(reader := store.read_all())
             variables = {"K": "2", "URL": str(repository), "ID": json.loads(cluster.admin(*backup))["cluster_id"]}
-            following = shell(cluster, cluster.nodes[0], ("prepare", "follow beside"), variables)
-            with subprocess.Popen(**following, stdout=subprocess.PIPE, process_group=0) as standby:
-                warning = next(line for line in standby.stdout if "separates" in line)
-                os.killpg(standby.pid, signal.SIGTERM)
-                standby.stdout.read()
+            warning = follow(cluster, "follow beside", "separates", **variables)
             store.append("later", event)
         variables["TIME"] = json.loads(cluster.admin(*backup))["until"]
         cluster.stop()
         outputs = [run(cluster, "prepare", "switch beside", node=number, **variables) for number in range(3)]
+        run(cluster, "no seed", node=3)
 
         assert len(cluster.serve().leaders()) == 4
         assert all("Restored" in each and warning in each for each in outputs)
@@ -105,3 +137,38 @@ def test_a_cluster_is_split_on_its_own_machines_and_a_separated_append_is_named(
             assert [each.stream for each in store.read_all(after=reader.checkpoint)] == ["later"]
             with pytest.raises(rewind.CrossPartition):
                 store.append_many([(name, event, 1) for name in re.findall(r"'(\w)'", warning)])
+        assert streams_when_well(cluster) == [*together, "later"]
+
+        cluster.stop()
+        for number in range(4):
+            run(cluster, "undo split", node=number)
+
+        assert len(cluster.serve().leaders()) == 2
+        assert streams_when_well(cluster) == [*together, "later"]
+        assert json.loads(cluster.admin(*backup))["cluster_id"] == variables["ID"]
+
+
+def test_without_the_repository_the_newest_standby_is_the_only_seed_and_the_others_join(tmp_path):
+    (repository := tmp_path / "repository").mkdir()
+    backup = ("--json", "backup", "run", repository, "--backup-key", key_command(tmp_path / "backup.key"))
+    (tmp_path / "old").mkdir()
+    with KeyedCluster(tmp_path / "old") as old, SeededCluster(tmp_path) as new:
+        new.key.write_bytes(old.key.read_bytes())
+        old.serve()
+        for stream, standbys in ("on-all", (1, 2)), ("on-the-newest", (0,)):
+            old.admin("append", stream, "--type", "Placed", "--data", "{}")
+            variables = {"URL": str(repository), "ID": json.loads(old.admin(*backup))["cluster_id"]}
+            for number in standbys:
+                line = follow(new, "follow", "Restored", node=number, **variables)
+        old.stop()
+        repository.rename(tmp_path / "lost")
+
+        new.seed_count = 1
+        assert "Restored" in run(new, "prepare", "switch", TIME=re.search(r"up to (\S+):", line)[1], **variables)
+        for number in 1, 2:
+            run(new, "prepare", "behind", node=number)
+
+        assert streams_when_well(new.serve()) == ["on-all", "on-the-newest"]
+        new.stop()
+        new.seed_count = 3
+        assert streams_when_well(new.serve()) == ["on-all", "on-the-newest"]

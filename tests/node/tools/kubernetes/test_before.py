@@ -157,6 +157,20 @@ def test_an_adoption_keeps_the_size_and_no_pod_gets_the_claim_of_a_removed_node(
     assert "kubectl delete pvc data-rewind-3" in refusal(namespace, replicas=4)
 
 
+def test_a_cluster_grows_once_the_named_claims_of_removed_nodes_are_deleted(namespace):
+    namespace.install(5)
+    namespace.install(3)
+    namespace.step()
+
+    for _ in range(2):
+        _, name = refusal(namespace, replicas=5).split("kubectl delete pvc ")
+        del namespace.objects["persistentvolumeclaims", name]
+    run(namespace, replicas=5)
+
+    assert namespace.names("persistentvolumeclaims") == [f"data-{member}" for member in namespace.members]
+    assert (namespace.state["size"], namespace.state["bootstrap"], namespace.actions) == ("5", "never", [])
+
+
 def test_pods_without_their_stateful_set_do_not_count_as_stopped(namespace):
     namespace.install()
     del namespace.objects["statefulsets", "rewind"]

@@ -136,7 +136,8 @@ class _Settling:
         store: Any = self._runtimes[origin].store  # `present_checkpoint` would send three times as many requests.
         asked = {each: get_position(origin, each, FRESH, int(STALL_S * 1e6)) for each in store._calls.partitions}  # noqa: SLF001
         heads = await resolve(store._engine.execute_all(asked))  # noqa: SLF001
-        return has_reached(self._subscriptions[origin].checkpoint, make_token(origin, heads))
+        received, stored = self._subscriptions[origin].checkpoint, make_token(origin, heads)
+        return received == stored or has_reached(received, stored)  # The usual case needs no parsing.
 
     async def _catch_up(self, projection: ProjectionWorker) -> None:
         others = [each for each in self._all(ProjectionWorker) if each.name == projection.name and each != projection]

@@ -102,7 +102,7 @@ class TimerIndex:
         """Apply events ahead of the checkpoint, which does no harm, and return the rows whose own time has come."""
         with self.file() as tx:
             self.apply(tx, new)
-        return self._select("AND at <= ? ORDER BY at", now_us)
+            return [Row(*row) for row in tx.execute(f"{_SELECT} AND at <= ? ORDER BY at", (self._prefix, now_us))]
 
     def first(self, stream: str | None, limit: int) -> list[Row]:
         """Return the first rows of a stream, or of all."""

@@ -182,7 +182,7 @@ class TimerWorker(Runner):
 
     async def fire(self, rows: Sequence[Row]) -> None:
         """Fire some timers, whatever the clocks say, and raise the first error."""
-        for _, attempt in await self._attempt_all(rows, max(row.at_us for row in rows)):
+        for _, attempt in await self._attempt_all(rows, max(row.at_us for row in rows), is_settling=True):
             if attempt.error:
                 raise attempt.error
 
@@ -213,7 +213,7 @@ class TimerWorker(Runner):
             checked = set(rows)
 
     async def _attempt_all(
-        self, rows: Sequence[Row], now_us: int, *, may_stop: bool = False
+        self, rows: Sequence[Row], now_us: int, *, may_stop: bool = False, is_settling: bool = False
     ) -> list[tuple[Row, _Attempt]]:
         """Attempt the rows, those of a stream in order, and return each with its result."""
         by_stream = defaultdict[str, list[Row]](list)
@@ -236,7 +236,9 @@ class TimerWorker(Runner):
                 self._errors[row.stream, row.name, row.at_us] = each.error
         for key in list(self._errors)[:-ERRORS_MAX]:
             self._errors.pop(key, None)
-        await self._runtime.offload(self._index.replace, [(row, each.row) for row, each in attempts], takes_lock=True)
+        # `settle` gives each firing's event to `due_by`, which removes the row without another transaction.
+        if changes := [(row, each.row) for row, each in attempts if not (is_settling and each.fired_at)]:
+            await self._runtime.offload(self._index.replace, changes, takes_lock=True)
         return attempts
 
     async def _attempt(self, turn: _Turn, row: Row) -> _Attempt:

@@ -9,12 +9,10 @@ from rewind.aio.store import AsyncStore
 from rewind.app.base.background import InTask, InThread
 from rewind.app.base.runtimes import Asyncio, Blocking, run_blocking
 from rewind.app.codec import Codec, Erased, Tombstone
-from rewind.app.projections.projection_worker import ProjectionWorker
-from rewind.arguments import check_flag, check_prefix, check_types
+from rewind.app.projections.projection_worker import Options, ProjectionWorker
 from rewind.blocking.store import Store
 from rewind.engine.cancellation import in_own_task
-from rewind.errors import InvalidArgument
-from rewind.events import TOMBSTONE_TYPES, Event
+from rewind.events import Event
 
 T = TypeVar("T")
 E = TypeVar("E")
@@ -54,20 +52,8 @@ class Projection(InThread, Generic[T, E]):
         skip_expired: bool = False,
         after_commit: Callable[[Sequence[Event]], object] | None = None,
     ) -> None:
-        selection = _selection(codec, prefix, ordered, skip_unknown)
-        super().__init__(
-            ProjectionWorker(
-                Blocking(store),
-                name,
-                codec,
-                begin,
-                apply,
-                batch=batch,
-                selection=selection,
-                skip_expired=skip_expired,
-                after_commit=after_commit,
-            )
-        )
+        options = Options(prefix, ordered, batch, skip_unknown, skip_expired, after_commit)
+        super().__init__(ProjectionWorker(Blocking(store), name, codec, begin, apply, options))
 
     def catch_up(self) -> None:
         """Apply all events that exist now, and return. It retries nothing, but raises `ProjectionFailed`."""
@@ -117,20 +103,8 @@ class AsyncProjection(InTask, Generic[T, E]):
         skip_expired: bool = False,
         after_commit: Callable[[Sequence[Event]], object] | None = None,
     ) -> None:
-        selection = _selection(codec, prefix, ordered, skip_unknown)
-        super().__init__(
-            ProjectionWorker(
-                Asyncio(store),
-                name,
-                codec,
-                begin,
-                apply,
-                batch=batch,
-                selection=selection,
-                skip_expired=skip_expired,
-                after_commit=after_commit,
-            )
-        )
+        options = Options(prefix, ordered, batch, skip_unknown, skip_expired, after_commit)
+        super().__init__(ProjectionWorker(Asyncio(store), name, codec, begin, apply, options))
 
     async def catch_up(self) -> None:
         """Apply all events that exist now, and return. It retries nothing, but raises `ProjectionFailed`."""
@@ -147,10 +121,3 @@ class AsyncProjection(InTask, Generic[T, E]):
     async def rebuild(self, clear: Callable[[T], object] | None = None) -> None:
         """See `Projection.rebuild`."""
         await in_own_task(self._runner.rebuild(clear))
-
-
-def _selection(codec: object, prefix: str, ordered: bool, skip_unknown: bool) -> dict[str, object]:
-    if not isinstance(codec, Codec):
-        raise InvalidArgument("codec is not a Codec: give Codec(A | B)")
-    types = sorted([*codec.types, *TOMBSTONE_TYPES]) if check_flag("skip_unknown", skip_unknown) else None
-    return {"prefix": check_prefix(prefix), "ordered": check_flag("ordered", ordered), "types": check_types(types)}

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from rewind.app.base.background import check_function
 from rewind.app.base.deadline import REQUEST_MIN_S
@@ -18,15 +18,13 @@ from rewind.app.projections.checkpoints.drivers import first_line, is_outage
 from rewind.app.projections.checkpoints.time_limits import TimeLimits
 from rewind.app.projections.runner import Apply, ProjectionFailed, Runner, origin_of, present_checkpoint
 from rewind.app.projections.shared_poll import WAIT_MAX_S, WAIT_MIN_S, Reading, SharedPoll
-from rewind.arguments import check_flag, check_timeout
+from rewind.arguments import check_flag, check_prefix, check_timeout, check_types
 from rewind.core.order.cuts import CutRequest
 from rewind.errors import DeadlineExceeded, EventsDeleted, InvalidArgument, RewindError, Unavailable
-from rewind.events import Event, time_of
+from rewind.events import TOMBSTONE_TYPES, Event, time_of
 from rewind.tokens import has_reached
 from rewind_cluster.names import shown
 from rewind_cluster.util.formatting import MICROSECOND
-
-AfterCommit = Callable[[Sequence[Event]], object] | None
 
 _BEHIND = "it is behind, has failed, or is not running"
 _UNREADABLE = (
@@ -45,6 +43,17 @@ def _is_behind(stored: str, token: str) -> bool:
     return not stored or (origin_of(stored) == origin_of(token) and not has_reached(stored, token))
 
 
+class Options(NamedTuple):
+    """The optional arguments of `Projection`."""
+
+    prefix: str
+    ordered: bool
+    batch: int
+    skip_unknown: bool
+    skip_expired: bool
+    after_commit: Callable[[Sequence[Event]], object] | None
+
+
 class ProjectionWorker(Runner):
     """The implementation of both `Projection` and `AsyncProjection`."""
 
@@ -55,11 +64,11 @@ class ProjectionWorker(Runner):
         codec: Codec[Any],
         begin: object,
         apply: Callable[[Any, Any, Event], object],
-        batch: int,
-        selection: dict[str, object],
-        skip_expired: bool,
-        after_commit: AfterCommit,
+        options: Options,
     ) -> None:
+        prefix, ordered, batch, skip_unknown, skip_expired, after_commit = options
+        if not isinstance(codec, Codec):
+            raise InvalidArgument("codec is not a Codec: give Codec(A | B)")
         if not isinstance(name, str) or not name or not name.isprintable():
             raise InvalidArgument(f"name {shown(name)} is not the name of a projection: give a printable text")
         if type(batch) is not int or batch < 1:
@@ -67,7 +76,9 @@ class ProjectionWorker(Runner):
         check_function(runtime, "apply", "tx, value, event", apply, "AsyncProjection")
         if after_commit is not None:
             check_function(runtime, "after_commit", "events", after_commit, "AsyncProjection")
-        super().__init__(runtime, name, begin, batch, **selection)
+        types = sorted([*codec.types, *TOMBSTONE_TYPES]) if check_flag("skip_unknown", skip_unknown) else None
+        prefix, ordered = check_prefix(prefix), check_flag("ordered", ordered)
+        super().__init__(runtime, name, begin, batch, prefix=prefix, ordered=ordered, types=check_types(types))
         # Not a part of the stored filter, so that it can be turned on without a rebuild.
         self._selection["skip_expired"] = check_flag("skip_expired", skip_expired)
         self._limits = TimeLimits(runtime)

@@ -89,6 +89,18 @@ def test_a_node_whose_data_is_behind_a_link_says_so_and_is_given_up(cluster):
     assert stored(cluster) == ("Old", "New")
 
 
+@pytest.mark.parametrize("title", ["reverted: recover", "reverted: start alone"])
+def test_a_step_that_finds_the_copy_of_an_earlier_incident_changes_nothing(tmp_path, title):
+    folders = [tmp_path / name for name in ("rewind", "rewind/shard-0", "rewind-kept")]
+    for folder in folders:
+        folder.mkdir()
+
+    with pytest.raises(subprocess.CalledProcessError):
+        run_script(block(RUNBOOK, "bash", title).replace("/var/lib", str(tmp_path)))
+
+    assert sorted(tmp_path.rglob("*")) == folders
+
+
 def test_most_nodes_are_recovered_with_every_event(cluster):
     n1, n2, n3 = cluster.nodes
     go_back(cluster, n2, n3)

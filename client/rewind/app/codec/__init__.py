@@ -22,6 +22,7 @@ from rewind.app.codec.layouts import layout_of
 from rewind.app.codec.personal import Personal, PersonalFields, overlap
 from rewind.app.codec.serialization import serialize, why_unstorable
 from rewind.app.codec.tagging import Tagger
+from rewind.app.codec.view import CodecView
 from rewind.arguments import bounded, check_flag, check_type
 from rewind.errors import InvalidArgument, RewindError
 from rewind.events import TIMERS_TYPE, Event, NewEvent, is_imported_tombstone
@@ -246,6 +247,20 @@ class Codec(Generic[E]):
                 return value
             reason = _foreign_result(value)
         raise UndecodableEvent(event.stream, event.version, event.type, reason)
+
+    def _view(self) -> CodecView:
+        """Return what `forget` needs of this codec."""
+        return CodecView(
+            types=self.types,
+            encode=self.encode,
+            decode=self.decode,
+            fits=self._fits,
+            reader_of=lambda name: self._decoders[name].decode_unchecked,
+            reader_like=self._reader_like,
+            tags_of=lambda value: self._tagger.tags_of(name, value) if (name := self._names.get(type(value))) else (),
+            personal=self._personal,
+            tagger=self._tagger,
+        )
 
     def _fits(self, event: Event) -> bool:
         """Return whether an event that was read has needed no repair."""

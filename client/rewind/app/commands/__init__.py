@@ -11,7 +11,7 @@ from rewind.app.base.timer_events import Timer
 from rewind.app.codec import Codec, Metadata
 from rewind.app.commands.command_ids import CommandId
 from rewind.app.commands.folding import Outcome
-from rewind.app.commands.forgetting.rounds import forget
+from rewind.app.commands.forgetting import Forgetting
 from rewind.app.commands.model import Model
 from rewind.app.commands.query_commands import QueryCommand
 from rewind.app.commands.stream_commands import TIMEOUT_S, Decide, Executor, Expected, on_state
@@ -140,7 +140,9 @@ class Commands(Generic[S, E]):
         and `UndecodableEvent` if an event cannot be read, with or without its fields, or would still be read with one
         of them. It is not atomic: after any other error, repeat the call.
         """
-        return run_blocking(forget(self._executor, persons, prefix, skip, dry_run=dry_run))
+        codec = self._executor.model.codec._view()  # noqa: SLF001 - of this package
+        forgetting = Forgetting(self._executor.runtime, codec, persons, prefix, skip)
+        return run_blocking(forgetting.run(dry_run=dry_run))
 
 
 class AsyncCommands(Generic[S, E]):
@@ -215,7 +217,9 @@ class AsyncCommands(Generic[S, E]):
         self, *persons: str, prefix: str = "", skip: Iterable[str] = (), dry_run: bool = False
     ) -> dict[str, ErasedFields]:
         """See `Commands.forget`."""
-        return await forget(self._executor, persons, prefix, skip, dry_run=dry_run)
+        codec = self._executor.model.codec._view()  # noqa: SLF001 - of this package
+        forgetting = Forgetting(self._executor.runtime, codec, persons, prefix, skip)
+        return await forgetting.run(dry_run=dry_run)
 
 
 async def _with_advice(command: Coroutine[Any, Any, T], command_id: CommandId) -> T:

@@ -181,9 +181,9 @@ def draw_event(random, name):
 def test_the_search_yields_every_event_that_names_a_person(seed):
     random, named_count = Random(seed), 0
     for _ in range(60):
-        codec = draw_codec(random)
+        codec = draw_codec(random)._view()
         ownership = Ownership(codec, {f"customer:{random.choice([7, 7, 'é7', UUID(int=7)])}"})
-        candidates = Candidates(ownership)
+        candidates = Candidates(codec, ownership)
         for name in sorted(ownership.types) * 10:
             events = [draw_event(random, name) for _ in range(random.randint(1, 2))]
             found = list(candidates.of_type(name, events))

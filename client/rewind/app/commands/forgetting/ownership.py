@@ -14,12 +14,12 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from rewind.app.codec import Codec, Erased, UndecodableEvent
+from rewind.app.codec import Erased, UndecodableEvent
 from rewind.app.codec.fields import field_names
-from rewind.app.codec.id_types import plain_id
 from rewind.app.codec.layouts import layout_of
 from rewind.app.codec.probing import parse
 from rewind.app.codec.remains import is_default, is_stored
+from rewind.app.codec.view import CodecView
 from rewind.app.commands.forgetting.spelling import check_own_text
 from rewind.errors import InvalidArgument
 from rewind.events import Event
@@ -52,38 +52,34 @@ class Ownership:
     - `has_id`, `has_tag`: whether bytes may contain a person's ID or tag. JSON can spell an ID with escapes.
     """
 
-    def __init__(self, codec: Codec[Any], persons: Collection[Any]) -> None:
-        self.codec = codec
-        self.personal = personal = codec._personal  # noqa: SLF001 - `forget` takes a codec's private parts only here
-        self.tagger, self.decoders, self._names = codec._tagger, codec._decoders, codec._names  # noqa: SLF001
-        self.fits, self.reader_like = codec._fits, codec._reader_like  # noqa: SLF001
-        if not (labels := tuple(sorted({f"{label}:" for label in personal.labels.values()}))):
-            raise InvalidArgument("the codec has no personal fields: give Codec(…, personal=…)")
-        if not persons or not all(isinstance(person, str) and person.startswith(labels) for person in persons):
-            raise InvalidArgument(f"give each person as an argument: a tag that begins with {' or '.join(labels)}")
-        self.persons: set[str] = set(map(plain_id, persons))
+    def __init__(self, codec: CodecView, persons: set[str]) -> None:
+        self.persons = persons
+        self._codec = codec
+        self._personal = personal = codec.personal
+        self._tagger = codec.tagger
         self.keys = {owner: sorted({owner} | personal.paths_of(owner)) for owner in personal.labels}
         self.owners: dict[str, list[str]] = {}
-        self.owners_after_repair: TagsByOwner = {}
         for name in codec.types:
             attributes = (personal.attributes_of(name, cls) for cls in personal.classes_of(name))
             if own := {owner for each in (personal.owners.get(name, {}), *attributes) for owner in each.values()}:
                 self.owners[name] = sorted(own)
+        self.owners_after_repair: TagsByOwner = {}
+        for name in codec.types:
             fields = {field for cls in personal.classes_of(name) for field in field_names(cls) or ()}
             if added := fields.intersection(personal.labels).difference(personal.owner_fields.get(name, ())):
                 self.owners_after_repair[name] = sorted(added)
         self.types = {*personal.owner_fields, *self.owners, *self.owners_after_repair}
-        ids = [each.removeprefix(label) for each in self.persons for label in labels]
+        ids = [each.removeprefix(f"{label}:") for each in persons for label in personal.labels.values()]
         self.has_id = _search_for([*ids, "\\"])
-        self.has_tag = _search_for(self.persons)
+        self.has_tag = _search_for(persons)
 
     def read(self, event: Event) -> object:
         """Return an event's object if that may name a person, or else `NOT_DECODED`."""
-        if event.type in self.personal.owner_fields:
-            return self.codec.decode(event)
-        if event.type in self.owners_after_repair and event.data and not self.fits(event):
+        if event.type in self._personal.owner_fields:
+            return self._codec.decode(event)
+        if event.type in self.owners_after_repair and event.data and not self._codec.fits(event):
             with suppress(UndecodableEvent):
-                return NOT_DECODED if (value := self.codec.decode(event)) is None else value
+                return NOT_DECODED if (value := self._codec.decode(event)) is None else value
         return NOT_DECODED
 
     # Short form: `Candidates.of_type`.
@@ -94,7 +90,7 @@ class Ownership:
         if any(not persons.isdisjoint(tags) for tags in named.values()):
             return True
         for owner in named:
-            check_own_text(self.personal.labels[owner], getattr(value, owner, None), persons)
+            check_own_text(self._personal.labels[owner], getattr(value, owner, None), persons)
         for owner in self.owners.get(event.type, ()):
             if not named.get(owner) or is_default(type(value), owner, getattr(value, owner, None)):
                 if self.has_tag(event.packed_metadata or b"") and not persons.isdisjoint(event.tags):
@@ -106,7 +102,7 @@ class Ownership:
 
     def _is_other_field(self, event: Event, owner: str) -> bool:
         """Return whether an event has only aliases of an owner, such as `id`, that its class gives to other fields."""
-        slots = [slot for cls in self.personal.classes_of(event.type) for slot in layout_of(cls).slots]
+        slots = [slot for cls in self._personal.classes_of(event.type) for slot in layout_of(cls).slots]
         own = {owner, *(key for slot in slots if slot.name == owner for key in slot.keys)}
         taken = {key for slot in slots for key in slot.keys} - own
         return taken.issuperset(parse(event.data).keys() & self.keys[owner])
@@ -129,29 +125,28 @@ class Ownership:
     def _is_missing(self, event: Event, value: Any, owner: str) -> bool:
         """Return whether an owner that differs from its key in the JSON is not stored at all, as with a default."""
         person = getattr(value, owner)
-        tags = self.tagger.tags_for(self.personal.labels[owner], person, type(value))
+        tags = self._tagger.tags_for(self._personal.labels[owner], person, type(value))
         if not tags or is_default(type(value), owner, person):
             return True
         is_passed_over = owner in self.owners.get(event.type, ()) and self.persons.isdisjoint(tags)
-        return is_passed_over and not is_stored(self.reader_like(event), event.data, owner)
+        return is_passed_over and not is_stored(self._codec.reader_like(event), event.data, owner)
 
     def _unexplained_tags(self, event: Event, owner: str, named: TagsByOwner) -> set[str]:
         """Return the stored tags with an owner's label that come from none of the event's fields."""
-        prefix = f"{self.personal.labels[owner]}:"
-        tags = {tag for tag in event.tags if tag.startswith(prefix)}.difference(*named.values())
-        if tags and (name := self._names.get(type(value := self.codec.decode(event)))):
-            tags.difference_update(self.tagger.tags_of(name, value))
+        prefix = f"{self._personal.labels[owner]}:"
+        if tags := {tag for tag in event.tags if tag.startswith(prefix)}.difference(*named.values()):
+            tags.difference_update(self._codec.tags_of(self._codec.decode(event)))
         return tags
 
     def _in_object(self, event: Event, value: object) -> TagsByOwner:
         """Return the persons in an event's object. A skipped event has none, so its JSON and its tags count."""
-        owners, labels = self.personal.owner_fields.get(event.type, ()), self.personal.labels
+        owners, labels = self._personal.owner_fields.get(event.type, ()), self._personal.labels
         if type(value) is Erased or (value is None and event.erased):
             return {owner: [UNKNOWN_PERSON] for owner in owners}
         if value is None:
             return self._in_json(event, event.tags)
         return {
-            owner: self.tagger.tags_for(labels[owner], person, type(value))
+            owner: self._tagger.tags_for(labels[owner], person, type(value))
             for owner in (*owners, *self.owners_after_repair.get(event.type, ()))
             if (person := getattr(value, owner, _ABSENT)) is not _ABSENT
         }
@@ -159,12 +154,12 @@ class Ownership:
     def _in_json(self, event: Event, tags: Collection[str] = ()) -> TagsByOwner:
         """Return the persons in an event's JSON. For an owner that it lacks, take `tags` if it has personal fields."""
         data, named = parse(event.data), {}
-        for owner, label in self.personal.labels.items():
+        for owner, label in self._personal.labels.items():
             keys = [key for key in self.keys[owner] if isinstance(data, dict) and key in data]
             stored = [tag for tag in tags if tag.startswith(f"{label}:")]
             if keys:
                 try:
-                    named[owner] = [tag for key in keys for tag in self.tagger.tags_for(label, data[key])]
+                    named[owner] = [tag for key in keys for tag in self._tagger.tags_for(label, data[key])]
                 except InvalidArgument:  # The value can be no tag.
                     named[owner] = stored or [UNKNOWN_PERSON]
             elif stored and owner in self.owners.get(event.type, ()):

@@ -12,6 +12,7 @@ from rewind.app.codec import UndecodableEvent
 from rewind.app.codec.personal import overlap
 from rewind.app.codec.probing import parts_of
 from rewind.app.codec.remains import is_stored, values_at
+from rewind.app.codec.view import CodecView
 from rewind.app.commands.forgetting.ownership import NOT_DECODED, Ownership, StreamOwners
 from rewind.calls.erasing_fields import try_removal
 from rewind.errors import InvalidArgument, Unavailable
@@ -27,11 +28,11 @@ Plan = dict[tuple[str, ...], list[int]]  # the fields to erase in one stream, wi
 class Planner:
     """The plans of one call of `forget`. `has_erased`: that call has carried out plans before."""
 
-    def __init__(self, runtime: Runtime, ownership: Ownership) -> None:
+    def __init__(self, runtime: Runtime, codec: CodecView, ownership: Ownership) -> None:
         self.has_erased = False
         self._runtime = runtime
-        self._codec = ownership.codec
-        self._personal = ownership.personal
+        self._codec = codec
+        self._personal = codec.personal
         self._ownership = ownership
         self._persons = ownership.persons
         self._checks: dict[tuple[str, type], tuple[dict[str, str], dict[str, str]]] = {}
@@ -85,7 +86,7 @@ class Planner:
 
     def _read_rest(self, event: Event, rest: Event, fields: Collection[str]) -> object:
         """Return what readers will get. A repair must not hide that the erasure has made an event unreadable."""
-        decode, fits = self._codec.decode, self._ownership.fits
+        decode, fits = self._codec.decode, self._codec.fits
         with suppress(UndecodableEvent):
             value = decode(rest)
             if not fields or fits(rest) or (not fits(event) and (value is not None or decode(event) is None)):
@@ -102,7 +103,7 @@ class Planner:
         for path in attributes:
             if overlap(erased, path) or not (before := [*values_at(whole, path)]) or before == [*values_at(rest, path)]:
                 continue
-            if is_stored(self._ownership.reader_like(event), event.data, path, attributes[path]):
+            if is_stored(self._codec.reader_like(event), event.data, path, attributes[path]):
                 reason = (
                     f"would also lose {path}, which is another person's and is stored under the same key: list a key "
                     "for each owner in `personal`, or use store.erase_fields and `skip`"
@@ -123,7 +124,7 @@ class Planner:
                 continue
             if (placeholder := (rest.type, path, *parts_of(values))) in self._placeholders:
                 continue
-            if is_stored(self._ownership.reader_like(rest), rest.data, path, owner):
+            if is_stored(self._codec.reader_like(rest), rest.data, path, owner):
                 reason = (
                     f"would still be read with a stored value in {path}: list the keys of the JSON from which that is "
                     f"made under {rest.type!r} in `personal`, or erase the event"

@@ -14,6 +14,7 @@ from uuid import UUID
 from rewind.app.base.interrupts import ignoring_errors
 from rewind.app.base.runtimes import Runtime
 from rewind.app.codec.remains import defaults_of
+from rewind.app.codec.view import CodecView
 from rewind.app.commands.forgetting.ownership import Ownership
 from rewind.events import Event
 from rewind_cluster.names import TYPES_MAX
@@ -30,8 +31,9 @@ _DATA, _METADATA = attrgetter("data"), attrgetter("packed_metadata")
 class Candidates:
     """The events that may name one of the persons."""
 
-    def __init__(self, ownership: Ownership) -> None:
-        self._personal = ownership.personal
+    def __init__(self, codec: CodecView, ownership: Ownership) -> None:
+        self._codec = codec
+        self._personal = codec.personal
         self._ownership = ownership
         self._ids: dict[str, dict[str, set[object]]] = {}  # by type and owner
         # An escape may spell anything.
@@ -44,7 +46,7 @@ class Candidates:
         if self._ids[name]:
             yield from self._with_ids(name, events)
         if name in self._ownership.owners_after_repair:
-            yield from filterfalse(self._ownership.fits, events)
+            yield from filterfalse(self._codec.fits, events)
         if any(owner not in self._ids[name] for owner in self._ownership.owners.get(name, ())):  # Its class lacks one.
             has_key, has_tag = self._has_key, self._ownership.has_tag
             if has_key(b"".join(map(_DATA, events))):
@@ -68,7 +70,7 @@ class Candidates:
         found = [event for event in events if not event.data]
         whole = [event for event in events if event.data] if found else events
         with ignoring_errors():  # `names_person` reports them, without quoting the data.
-            values = list(map(self._ownership.decoders[name].decode_unchecked, map(_DATA, whole)))
+            values = list(map(self._codec.reader_of(name), map(_DATA, whole)))
             for owner, ids in self._ids[name].items():
                 pairs = zip(whole, map(attrgetter(owner), values), strict=True)
                 found += [event for event, person in pairs if type(person) not in _PLAIN or person in ids]
@@ -79,10 +81,13 @@ class Candidates:
 class Search:
     """The search of one call of `forget`. Each `find_streams` goes on where the last one has ended."""
 
-    def __init__(self, runtime: Runtime, ownership: Ownership, prefix: str, skipped: Collection[str]) -> None:
+    def __init__(
+        self, runtime: Runtime, codec: CodecView, ownership: Ownership, prefix: str, skipped: Collection[str]
+    ) -> None:
         self._runtime = runtime
+        self._personal = codec.personal
         self._ownership = ownership
-        self._candidates = Candidates(ownership)
+        self._candidates = Candidates(codec, ownership)
         self._prefix = prefix
         self._skipped = skipped
         self._checkpoint: str | None = None
@@ -91,9 +96,11 @@ class Search:
     async def find_streams(self) -> list[str]:
         """Read on to the present, and return all streams so far that name a person."""
         types = self._ownership.types
+        is_over = False
         # A node takes longer to pick an event than to send several unfiltered. A key confines a read to one partition.
-        may_be_most = len(types) > len(self._ownership.personal.owner_fields) and "{" not in self._prefix
-        if not (may_be_most and await self._read(None, "", UNFILTERED_SHARE_MIN)):
+        if len(types) > len(self._personal.owner_fields) and "{" not in self._prefix:
+            is_over = await self._read(None, "", UNFILTERED_SHARE_MIN)
+        if not is_over:
             await self._read(sorted(types) if len(types) <= TYPES_MAX else None, self._prefix, 0)
         return sorted(self._streams)
 
@@ -104,20 +111,28 @@ class Search:
         for number in count():
             events = await self._runtime.take(reader, SEARCH_EVENTS)
             by_type = defaultdict[str, list[Event]](list)
-            for event in events:
-                if prefix == self._prefix or event.stream.startswith(self._prefix):
-                    by_type[event.type].append(event)
+            for event in events if prefix == self._prefix else filter(self._has_prefix, events):
+                by_type[event.type].append(event)
             wanted = {name: own for name, own in by_type.items() if name in ownership.types}
             for name, own in wanted.items():
                 for event in self._candidates.of_type(name, own):
                     if event.stream not in streams and event.stream not in skipped and ownership.names_person(event):
                         streams.add(event.stream)
-            is_over, is_weighed = len(events) < SEARCH_EVENTS, share_min and not number % WEIGHED_BATCH
-            if is_over or (is_weighed and sum(map(_weight, wanted.values())) < share_min * _weight(events)):
+            if len(events) < SEARCH_EVENTS:
                 break
+            if (
+                share_min
+                and not number % WEIGHED_BATCH
+                and sum(map(_weight, wanted.values())) < share_min * _weight(events)
+            ):
+                self._checkpoint = reader.checkpoint
+                return False
         self._checkpoint = reader.checkpoint
-        return is_over
+        return True
+
+    def _has_prefix(self, event: Event) -> bool:
+        return event.stream.startswith(self._prefix)
 
 
 def _weight(events: list[Event]) -> int:
-    return EVENT_BYTES * len(events) + sum(map(len, map(_DATA, events)))
+    return EVENT_BYTES * len(events) + sum(map(len, map(attrgetter("data"), events)))

@@ -5,22 +5,21 @@ from collections.abc import Set as AbstractSet
 from rewind.app.base.interrupts import succeeds
 from rewind.app.codec.fields import is_model
 from rewind.app.codec.id_types import ids_in, is_id_type, parse_id, plain_id
-from rewind.app.codec.personal import PersonalFields
-from rewind.app.codec.tagging import Tagger
+from rewind.app.codec.view import CodecView
 from rewind.errors import InvalidArgument
 from rewind_cluster.names import CONTROL_CHARACTER, shown
 
 
-def check_spelling(personal: PersonalFields, tagger: Tagger, person: str, persons: AbstractSet[str]) -> None:
+def check_spelling(codec: CodecView, person: str, persons: AbstractSet[str]) -> None:
     """Refuse one of the `persons` if no owner of the declared types has its tag."""
     spellings: set[str] = set()
-    is_any_text_possible = personal.has_undeclared_ids
-    for owner, label in personal.labels.items():
+    is_any_text_possible = codec.personal.has_undeclared_ids
+    for owner, label in codec.personal.labels.items():
         if person.startswith(f"{label}:"):
             text = CONTROL_CHARACTER.sub("", person.removeprefix(f"{label}:"))
-            for cls, declared in personal.types_of(owner):
+            for cls, declared in codec.personal.types_of(owner):
                 if succeeds(parse_id, declared, text):
-                    spellings.update(tagger.tags_for(label, parse_id(declared, text), cls))
+                    spellings.update(codec.tagger.tags_for(label, parse_id(declared, text), cls))
                 is_any_text_possible |= is_model(cls) and is_id_type(declared)
     # Beside the right spelling, another one may find the JSON of a foreign writer.
     if persons.isdisjoint(spellings) and (spellings or not is_any_text_possible):

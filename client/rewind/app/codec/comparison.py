@@ -108,9 +108,8 @@ class Comparison:
             return self._is_same_plain(list(value.values()), [copy[key] for key in value], rivals)
         # JSON has made texts of the keys, and has kept their order.
         keys = [(key, other) for key, other in zip(value, copy, strict=True) if key is not None]
-        return all(self.is_same(*pair, rivals) for pair in keys) and self._are_same(
-            value.values(), copy.values(), rivals
-        )
+        has_same_keys = all(self.is_same(*pair, rivals) for pair in keys)
+        return has_same_keys and self._are_same(value.values(), copy.values(), rivals)
 
     def _is_same_set(self, values: Collection[Any], copies: Collection[Any], rivals: Rivals) -> bool:
         """Compare a set with a set or a list. A list, whether it was given or stored, may repeat items."""

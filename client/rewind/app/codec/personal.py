@@ -150,14 +150,10 @@ class PersonalFields:
 
     def may_change(self, erased: Collection[str], field: str) -> bool:
         """Return whether the erasure of stored fields may have changed an attribute of any class."""
-        return any(overlap(erased, path) for path in self.paths_of(field)) or (
-            is_in_data(field)
-            and any(
-                self._may_fill(name, stored, field)
-                for stored in filter(is_in_data, erased)
-                for name in self._converting(stored)
-            )
-        )
+        if any(overlap(erased, path) for path in self.paths_of(field)):
+            return True
+        sources = filter(is_in_data, erased) if is_in_data(field) else ()
+        return any(self._may_fill(name, stored, field) for stored in sources for name in self._converting(stored))
 
     def _converting(self, stored: str) -> list[str]:
         """Return the stored names whose functions or validators may have read a stored field."""

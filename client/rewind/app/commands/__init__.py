@@ -11,7 +11,7 @@ from rewind.app.base.timer_events import Timer
 from rewind.app.codec import Codec, Metadata
 from rewind.app.commands.command_ids import CommandId
 from rewind.app.commands.folding import Outcome
-from rewind.app.commands.forgetting import Forgetting
+from rewind.app.commands.forgetting.rounds import forget
 from rewind.app.commands.model import Model
 from rewind.app.commands.query_commands import QueryCommand
 from rewind.app.commands.stream_commands import TIMEOUT_S, Decide, Executor, Expected, on_state
@@ -104,9 +104,8 @@ class Commands(Generic[S, E]):
         `decide(states)` returns a list for each stream. Raises `InvalidArgument` unless all streams get events or none
         does, `DuplicateEventId` if only some of them hold `id`, and `CrossPartition`.
         """
-        return run_blocking(
-            _with_advice(self._executor.execute(streams, _on_states(decide), id, metadata, timeout), id)
-        )
+        command = self._executor.execute(streams, _on_states(decide), id, metadata, timeout)
+        return run_blocking(_with_advice(command, id))
 
     def execute_query(
         self,
@@ -141,8 +140,7 @@ class Commands(Generic[S, E]):
         of them. It is not atomic: after any other error, repeat the call.
         """
         codec = self._executor.model.codec._view()  # noqa: SLF001 - of this package
-        forgetting = Forgetting(self._executor.runtime, codec, persons, prefix, skip)
-        return run_blocking(forgetting.run(dry_run=dry_run))
+        return run_blocking(forget(self._executor.runtime, codec, persons, prefix, skip, dry_run=dry_run))
 
 
 class AsyncCommands(Generic[S, E]):
@@ -218,8 +216,7 @@ class AsyncCommands(Generic[S, E]):
     ) -> dict[str, ErasedFields]:
         """See `Commands.forget`."""
         codec = self._executor.model.codec._view()  # noqa: SLF001 - of this package
-        forgetting = Forgetting(self._executor.runtime, codec, persons, prefix, skip)
-        return await forgetting.run(dry_run=dry_run)
+        return await forget(self._executor.runtime, codec, persons, prefix, skip, dry_run=dry_run)
 
 
 async def _with_advice(command: Coroutine[Any, Any, T], command_id: CommandId) -> T:

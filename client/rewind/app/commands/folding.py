@@ -64,7 +64,9 @@ class _Fold(Generic[S, E]):
             self.continues_entry = event.position == entry.position
             return not self.continues_entry
         if not entry.version:
-            self._take_first(event)
+            entry.first_version = event.version
+            if event.version > 1:
+                self._note_gap(event.stream, f"its events before version {event.version}")
         entry.version, entry.position = event.version, event.position
         if key := key_in(event):
             entry.commands[key] = versions_of_command(event)
@@ -80,11 +82,6 @@ class _Fold(Generic[S, E]):
             self.is_paused = bool(self._pause_ns)  # The slice begins at the first event, however late that has come.
             self._pause_ns = now_ns() + SLICE_NS
         return self.is_paused
-
-    def _take_first(self, event: Event) -> None:
-        self._entry.first_version = event.version
-        if event.version > 1:
-            self._note_gap(event.stream, f"its events before version {event.version}")
 
     def _take_own(self, event: Event) -> None:
         """Add an event that never reaches `evolve`."""

@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Callable, Iterable, Mapping
 from types import NoneType, UnionType
-from typing import Any, Generic, TypeVar, Union, cast, get_args, get_origin
+from typing import Any, Generic, TypeVar, Union, get_args, get_origin
 
 from rewind.app.base.interrupts import ignoring_errors
 from rewind.app.base.logs import log
@@ -51,19 +51,13 @@ class Model(Generic[S, E]):
             )
         return None if type(value) is Tombstone else value
 
-    def evolve(self, state: S, value: E) -> S:
-        """Return the state after an event's object."""
-        if (result := self._evolve(state, value)) is None:
-            self._check_none(value)
-        return result
-
     def step(self, state: S, event: Event) -> S:
         """Return the state after a stored event."""
         value: Any = self.codec.decode(event)
         if type(value) in _NO_CONTENT and self.value_of(event) is None:
             return state
         try:
-            result = self._evolve(state, value)  # `evolve` would cost a call for each event of a long stream.
+            result = self._evolve(state, value)
         except Exception as error:
             error.add_note(f"evolve failed at event {event.version} of stream {event.stream!r}")
             raise
@@ -71,9 +65,12 @@ class Model(Generic[S, E]):
             self._check_none(value)
         return result
 
-    def read_back(self, stream: str, version: int, event: NewEvent) -> E:
-        """Return what a reader will get for a new event, so that an unreadable one is never written."""
-        return cast("E", self.codec.decode(Event(stream, version, event.type, event.data, 0, 0, 0, b"", None)))
+    def read_back(self, state: S, stream: str, version: int, event: NewEvent) -> S:
+        """Return the state that a reader will get after a new event, so that an unreadable one is never written."""
+        value: Any = self.codec.decode(Event(stream, version, event.type, event.data, 0, 0, 0, b"", None))
+        if (result := self._evolve(state, value)) is None:
+            self._check_none(value)
+        return result
 
     def propagated(self, metadata: Metadata) -> dict[str, Any]:
         """Return the part of a cause's metadata that its effects inherit."""

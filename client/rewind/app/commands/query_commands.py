@@ -151,7 +151,7 @@ class QueryCommand(Generic[S, E]):
             events.append(replace(event, tags=event.tags + self._own_tags))
             values.append(copy)
             if self._matches(event):
-                state = model.evolve(state, model.read_back(stream, 0, event))
+                state = model.read_back(state, stream, 0, event)
         return events, values, state
 
     async def _append(

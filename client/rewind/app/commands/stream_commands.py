@@ -194,11 +194,6 @@ class _Command(Generic[S, E]):
             if outcomes is not None:
                 return outcomes
 
-    def _check_expected(self, expected: int) -> None:
-        [(stream, entry)] = self._entries.items()
-        if not entry.is_unchanged_since(expected):
-            raise WrongExpectedVersion(stream, expected, entry.version)
-
     async def _read(self, streams: Iterable[str], *, may_lag: bool = False) -> None:
         for stream in streams:
             self._deadline.left_s()
@@ -244,8 +239,10 @@ class _Command(Generic[S, E]):
     async def _attempt(self, decide: Decide[S]) -> list[Outcome[S, E]] | None:
         """Decide once, and return the outcomes, or None to start over."""
         try:
-            if self._request.expected != ANY:
-                self._check_expected(self._request.expected)
+            if (expected := self._request.expected) != ANY:
+                [(stream, entry)] = self._entries.items()
+                if not entry.is_unchanged_since(expected):
+                    raise WrongExpectedVersion(stream, expected, entry.version)
             drafts = self._drafts(decide([self._entries[stream] for stream in self._keys]))
         except Exception as error:
             if is_interrupt(error) or await self._confirm():
@@ -294,7 +291,7 @@ class _Command(Generic[S, E]):
             events.append(event)
             values.append(copy)
             # It is decoded again, because the state may keep parts of its copy, and change them at the next event.
-            state = model.evolve(state, model.read_back(stream, version, event))
+            state = model.read_back(state, stream, version, event)
         return _Draft(events, tuple(values), state, timers, timer_metadata)
 
     async def _append(self, drafts: dict[str, _Draft]) -> list[Outcome[S, E]] | None:

@@ -8,6 +8,7 @@ The proof is the decoded event: when the call returns, no reader of the codec ge
 
 from collections import Counter
 from collections.abc import Collection, Iterable
+from functools import partial
 from typing import Any
 
 from rewind.app.base.runtimes import Runtime, resolve
@@ -25,50 +26,46 @@ from rewind_cluster.deletion.requests import ERASED_VERSIONS_MAX
 ROUNDS_MAX = 20  # Copies end after two or three rounds. New data may not end at all.
 
 
-class Forgetting:
-    """One call of `forget`."""
+async def forget(
+    runtime: Runtime, codec: CodecView, persons: Collection[Any], prefix: str, skip: object, *, dry_run: bool
+) -> dict[str, ErasedFields]:
+    """Return what was erased in each stream, or would be."""
+    labels = tuple(sorted({f"{label}:" for label in codec.personal.labels.values()}))
+    if not labels:
+        raise InvalidArgument("the codec has no personal fields: give Codec(…, personal=…)")
+    if not persons or not all(isinstance(person, str) and person.startswith(labels) for person in persons):
+        raise InvalidArgument(f"give each person as an argument: a tag that begins with {' or '.join(labels)}")
+    if not isinstance(skip, Iterable) or isinstance(skip, str):
+        raise InvalidArgument('skip must list streams, such as ["order-1"]')
+    ownership = Ownership(codec, set(map(plain_id, persons)))
+    prefix, skipped = check_prefix(prefix), set(map(check_stream, bounded("skip", skip)))
+    for person in sorted(ownership.persons):
+        check_spelling(codec, person, ownership.persons)
+    search, planner = Search(runtime, codec, ownership, prefix, skipped), Planner(runtime, codec, ownership)
+    check_flag("dry_run", dry_run)
+    results: dict[str, ErasedFields] = {}
+    for _ in range(ROUNDS_MAX):
+        streams = await search.find_streams()
+        found = zip(streams, await runtime.map(planner.plan, streams), strict=True)
+        plans = {stream: plan for stream, plan in found if plan}
+        if dry_run:
+            return {stream: ErasedFields(_count(plan), None) for stream, plan in plans.items()}
+        if not plans:
+            return dict(sorted(results.items()))
+        await runtime.map(partial(_erase, runtime, planner, results), list(plans))
+        planner.has_erased = True
+    raise Unavailable(f"stream {min(plans)!r} keeps getting personal data: stop its writers, and try again")
 
-    def __init__(self, runtime: Runtime, codec: CodecView, persons: Collection[Any], prefix: str, skip: object) -> None:
-        self._runtime = runtime
-        labels = tuple(sorted({f"{label}:" for label in codec.personal.labels.values()}))
-        if not labels:
-            raise InvalidArgument("the codec has no personal fields: give Codec(…, personal=…)")
-        if not persons or not all(isinstance(person, str) and person.startswith(labels) for person in persons):
-            raise InvalidArgument(f"give each person as an argument: a tag that begins with {' or '.join(labels)}")
-        if not isinstance(skip, Iterable) or isinstance(skip, str):
-            raise InvalidArgument('skip must list streams, such as ["order-1"]')
-        ownership = Ownership(codec, set(map(plain_id, persons)))
-        prefix, skipped = check_prefix(prefix), set(map(check_stream, bounded("skip", skip)))
-        for person in sorted(ownership.persons):
-            check_spelling(codec, person, ownership.persons)
-        self._search = Search(runtime, codec, ownership, prefix, skipped)
-        self._planner = Planner(runtime, codec, ownership)
-        self._results: dict[str, ErasedFields] = {}
 
-    async def run(self, *, dry_run: bool) -> dict[str, ErasedFields]:
-        """Return what was erased in each stream, or would be."""
-        check_flag("dry_run", dry_run)
-        for _ in range(ROUNDS_MAX):
-            streams = await self._search.find_streams()
-            found = zip(streams, await self._runtime.map(self._planner.plan, streams), strict=True)
-            plans = {stream: plan for stream, plan in found if plan}
-            if dry_run:
-                return {stream: ErasedFields(_count(plan), None) for stream, plan in plans.items()}
-            if not plans:
-                return dict(sorted(self._results.items()))
-            await self._runtime.map(self._erase, list(plans))
-            self._planner.has_erased = True
-        raise Unavailable(f"stream {min(plans)!r} keeps getting personal data: stop its writers, and try again")
-
-    async def _erase(self, stream: str) -> None:
-        """Erase a stream's fields. It is read again first, so that commands have little time for another copy."""
-        for fields, versions in (await self._planner.plan(stream)).items():
-            for start in range(0, len(versions), ERASED_VERSIONS_MAX):
-                some = versions[start : start + ERASED_VERSIONS_MAX]
-                result: ErasedFields = await resolve(self._runtime.store.erase_fields(stream, some, fields))
-                if result.tombstone:
-                    earlier = Counter(self._results[stream].matched if stream in self._results else ())
-                    self._results[stream] = ErasedFields(dict(earlier + Counter(result.matched)), result.tombstone)
+async def _erase(runtime: Runtime, planner: Planner, results: dict[str, ErasedFields], stream: str) -> None:
+    """Erase a stream's fields. It is read again first, so that commands have little time for another copy."""
+    for fields, versions in (await planner.plan(stream)).items():
+        for start in range(0, len(versions), ERASED_VERSIONS_MAX):
+            some = versions[start : start + ERASED_VERSIONS_MAX]
+            result: ErasedFields = await resolve(runtime.store.erase_fields(stream, some, fields))
+            if result.tombstone:
+                earlier = Counter(results[stream].matched if stream in results else ())
+                results[stream] = ErasedFields(dict(earlier + Counter(result.matched)), result.tombstone)
 
 
 def _count(plan: Plan) -> dict[str, int]:

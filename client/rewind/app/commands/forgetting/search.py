@@ -135,4 +135,4 @@ class Search:
 
 
 def _weight(events: list[Event]) -> int:
-    return EVENT_BYTES * len(events) + sum(map(len, map(attrgetter("data"), events)))
+    return EVENT_BYTES * len(events) + sum(map(len, map(_DATA, events)))

@@ -1,1 +1,1 @@
-"""What all parts of `rewind.app` share: runtimes, deadlines, background work, timer events and the logger."""
+"""What all parts of `rewind.app` share: runtimes, deadlines, failures, background work, timer events and the logger."""

@@ -15,8 +15,12 @@ class Worker(Protocol):
     """The loop of a projection, of timers or of a reactor."""
 
     name: str
-    error: Exception | None
+    failure: Exception | None
     is_stopping: bool
+
+    @property
+    def error(self) -> Exception | None:
+        """The last `failure`, or work that stands still."""
 
     async def check(self) -> None:
         """Raise what would end `run` at once."""
@@ -59,7 +63,7 @@ class _Stoppable:
             raise InvalidArgument(f"{self._runner.name!r} is already running: use either `with` or `run`, once")
         if self._runner.is_stopping:  # The flag stays, because a signal may come just before `run`.
             log.warning("%r does not start, because `stop` was called before: start it again", self._runner.name)
-        self._is_running, self._ended_by, self._runner.error = True, None, None
+        self._is_running, self._ended_by, self._runner.failure = True, None, None
         self._has_ended = False
 
     def _finish(self) -> None:
@@ -80,7 +84,7 @@ class _Stoppable:
         except BaseException as error:  # Nobody would notice a `SystemExit` in a thread, or a cancelled task.
             self._ended_by = RewindError(f"{self._runner.name!r} was ended by {type(error).__name__}")
             self._ended_by.__cause__ = error
-            self._runner.error = self._ended_by
+            self._runner.failure = self._ended_by
             if not self._runner.is_stopping:
                 log.error("%s", describe(self._ended_by))
             if isinstance(self, InTask):

@@ -1,4 +1,4 @@
-"""The deadline of a command, its pauses between conflicts, and the pauses after failures."""
+"""The deadline of a command, and its pauses between conflicts."""
 
 from random import SystemRandom
 
@@ -10,12 +10,6 @@ from rewind.errors import Unavailable
 REQUEST_MIN_S = 0.5
 BACKOFF_MIN_S = 0.004  # about one append
 BACKOFF_MAX_S = 0.064  # With longer pauses, a writer that has lost several times would starve.
-RETRY_MAX_S = 300
-
-
-def retry_pause_s(failures: int) -> int:
-    """Return the pause after the failure of a timer or a reaction that has failed so often before."""
-    return min(1 << failures, RETRY_MAX_S)
 
 
 class Deadline:

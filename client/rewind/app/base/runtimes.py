@@ -59,9 +59,15 @@ async def resolve(value: Awaitable[T] | T) -> T:
     return await value if inspect.isawaitable(value) else value
 
 
+async def _call(function: Callable[..., object], *arguments: object) -> None:
+    """Call an application's function, and await its result if that is possible."""
+    await resolve(function(*arguments))
+
+
 class Blocking:
     """A blocking store, with threads for concurrency."""
 
+    call_hook = staticmethod(_call)
     run_steps = staticmethod(run_steps)
 
     def __init__(self, store: Store) -> None:
@@ -75,10 +81,6 @@ class Blocking:
 
     def forget_cancellations(self) -> None:
         """Do nothing, because nothing is cancelled."""
-
-    async def call_hook(self, function: Callable[..., object], *arguments: object) -> None:
-        """Call an application's function, and await its result if that is possible."""
-        await resolve(function(*arguments))
 
     async def isolate(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine that uses a database. Nothing cancels it."""
@@ -158,12 +160,8 @@ class Asyncio:
 
     async def call_hook(self, function: Callable[..., object], *arguments: object) -> None:
         """Call an application's function in a task of its own, so that its failed `TaskGroup` cancels none of ours."""
-
-        async def call() -> None:
-            await resolve(function(*arguments))
-
         try:
-            await in_own_task(call())
+            await in_own_task(_call(function, *arguments))
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) and task.cancelling():
                 raise

@@ -8,14 +8,14 @@ import json
 import logging
 import math
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
 from rewind.app.base.interrupts import ignoring_errors, is_interrupt, raise_if_interrupt
 from rewind.app.base.logs import describe, log
-from rewind.app.base.runtimes import Runtime, now_s, resolve
+from rewind.app.base.runtimes import Asyncio, Runtime, now_s, resolve
 from rewind.app.projections.checkpoints.base import (
     LOCK_WAIT_S,
     Checkpoint,
@@ -24,7 +24,6 @@ from rewind.app.projections.checkpoints.base import (
     CommitRefusedError,
     LockedError,
     MemoryCheckpoint,
-    Update,
 )
 from rewind.app.projections.checkpoints.batches import batch_ends, checkpoint_before, middle
 from rewind.app.projections.checkpoints.django_orm import DjangoCheckpoint, DjangoDatabase
@@ -80,10 +79,9 @@ async def present_checkpoint(runtime: Runtime) -> str:
     return checkpoint
 
 
-def _includes(checkpoint: str | None, token: str) -> bool:
-    if not checkpoint:
-        return False
-    return origin_of(checkpoint) == origin_of(token) and has_reached(checkpoint, token)
+def includes(checkpoint: str | None, token: str) -> bool:
+    """Return whether a checkpoint is of a token's context, and has reached that token."""
+    return bool(checkpoint and origin_of(checkpoint) == origin_of(token) and has_reached(checkpoint, token))
 
 
 def _checkpoint_in(runtime: Runtime, begin: object, name: str, selection: str) -> Checkpoint:
@@ -92,6 +90,8 @@ def _checkpoint_in(runtime: Runtime, begin: object, name: str, selection: str) -
     if isinstance(begin, SqliteFile):
         return SqliteCheckpoint(runtime, begin, name, selection)
     if isinstance(begin, DjangoDatabase):
+        if isinstance(runtime, Asyncio):
+            raise InvalidArgument("Django has no asynchronous transactions: use Projection, which runs in a thread")
         return DjangoCheckpoint(runtime, begin, name, selection)
     if not callable(begin) or hasattr(begin, "__enter__"):
         raise InvalidArgument("begin must be a function that opens a transaction, such as sqlite(path) or engine.begin")
@@ -101,12 +101,10 @@ def _checkpoint_in(runtime: Runtime, begin: object, name: str, selection: str) -
 class Runner(ABC):
     """Applies the events that `selection`, the filter of `subscribe` and `read_all`, lets through."""
 
-    _is_loss_safe = False  # whether it may apply all events again if its checkpoint is lost
-
     def __init__(self, runtime: Runtime, name: str, begin: object, batch: int, **selection: Any) -> None:
         self.name = name
         self.is_stopping = False
-        self._error: Exception | None = None
+        self.failure: Exception | None = None
         self._transactions: dict[object, float] = {}  # when each open one began; `catch_up` may run beside `run`
         self._runtime = runtime
         self._checkpoint = _checkpoint_in(runtime, begin, name, json.dumps(selection, sort_keys=True))
@@ -120,17 +118,13 @@ class Runner(ABC):
     def error(self) -> Exception | None:
         """The last failure, or else a transaction that stands still. The runner itself is blocked in that one."""
         open_s = now_s() - min(self._transactions.copy().values(), default=math.inf)
-        if self._error is not None or open_s < STALL_S:
-            return self._error
+        if self.failure is not None or open_s < STALL_S:
+            return self.failure
         text = f"{self.name!r} has been in one transaction for {open_s:.0f} s"
         return Unavailable(f"{text}: its connection to the database or a handler stands still, or takes that long")
 
-    @error.setter
-    def error(self, error: Exception | None) -> None:
-        self._error = error
-
-    @contextmanager
-    def _timed(self) -> Iterator[None]:
+    @asynccontextmanager
+    async def _timed(self) -> AsyncIterator[None]:
         """Let `error` report the block if it lasts."""
         self._transactions[key := object()] = now_s()
         try:
@@ -162,13 +156,14 @@ class Runner(ABC):
 
     async def prepare(self) -> str:
         """Check the database, and return the checkpoint to start from."""
-        await self._checkpoint.prepare(is_loss_safe=self._is_loss_safe)
+        await self._checkpoint.prepare()
         return await self._checkpoint.read() or ""
 
     async def _start(self, *, is_again: bool) -> str:
         """Return the checkpoint to start from. Only the first start of a run may create it."""
-        with self._timed():
-            start = await (self._checkpoint.read() if is_again and not self._is_loss_safe else self.prepare())
+        may_create = not is_again or self._checkpoint.is_loss_safe
+        async with self._timed():
+            start = await (self.prepare() if may_create else self._checkpoint.read())
         if start is None:
             raise CheckpointLostError(self.name)
         await self._when_starting(start)
@@ -177,8 +172,8 @@ class Runner(ABC):
 
     async def rebuild(self, clear: Clear) -> None:
         """Empty the read model, and send all runners back to the start."""
-        await self._outwait_locks(partial(self._checkpoint.reset, clear, is_loss_safe=self._is_loss_safe))
-        self.error = None
+        await self._outwait_locks(partial(self._checkpoint.reset, clear))
+        self.failure = None
 
     async def run(self) -> None:
         """Follow the context until `is_stopping` or a permanent error."""
@@ -190,12 +185,11 @@ class Runner(ABC):
             except Exception as error:
                 raise_if_interrupt(error)  # If it were kept in `error`, each `wait_for` would raise it again.
                 pause_s = min(2 * pause_s, RETRY_MAX_S) if self.error else POLL_S
-                self.error = error
+                self.failure = error
                 text = describe(error) if isinstance(error, RewindError) else first_line(error)
                 if self._is_permanent(error):
-                    log.log(
-                        logging.INFO if isinstance(error, Closed) else logging.ERROR, "%r ends: %s", self.name, text
-                    )
+                    level = logging.INFO if isinstance(error, Closed) else logging.ERROR
+                    log.log(level, "%r ends: %s", self.name, text)
                     raise
                 log.error("%r will try again in %.1f s: %s", self.name, pause_s, text)
                 await self._pause(pause_s)
@@ -212,7 +206,7 @@ class Runner(ABC):
             if now_s() >= check_s:
                 with ignoring_errors():  # The retry reports what is wrong with the database.
                     stored = await self._checkpoint.read() or ""
-                    if before and not _includes(stored, before):
+                    if before and not includes(stored, before):
                         return
                     before = stored
                 check_s = now_s() + REBUILD_CHECK_S
@@ -238,7 +232,7 @@ class Runner(ABC):
                 log.warning("%s", stall)
                 report_s += RETRY_MAX_S
                 if is_run:
-                    self.error = stall
+                    self.failure = stall
             await self._runtime.sleep(BUSY_PAUSE_S)
         return None
 
@@ -262,15 +256,15 @@ class Runner(ABC):
                         return
                     start = reached
                 elif now_s() >= check_s:
-                    with self._timed():
-                        if not _includes(await self._checkpoint.read(), start):
+                    async with self._timed():
+                        if not includes(await self._checkpoint.read(), start):
                             return
                     await self._checkpoint.purge()
                     check_s = now_s() + REBUILD_CHECK_S
                 is_busy = is_caught_up and await self._when_caught_up()
                 has_advanced = (before and start != before) or (is_caught_up and not events)
                 if has_advanced and not isinstance(self.error, ProjectionFailed):
-                    self.error = None
+                    self.failure = None
                 self._forget_failure_before(start)
         finally:
             subscription._state.record_seen(self._seen)  # noqa: SLF001 - a checkpoint has no timestamps
@@ -302,11 +296,10 @@ class Runner(ABC):
         return len(events) + max(self._batch, len(events))
 
     def _forget_failure_before(self, checkpoint: str) -> None:
-        error = self.error
-        if checkpoint and isinstance(error, ProjectionFailed):
-            position = positions_of(checkpoint).get(error.event.partition, 0)
-            if position >= error.event.position:
-                self.error = None
+        if checkpoint and isinstance(failure := self.failure, ProjectionFailed):
+            position = positions_of(checkpoint).get(failure.event.partition, 0)
+            if position >= failure.event.position:
+                self.failure = None
 
     async def catch_up(self) -> None:
         """Apply all events that exist now."""
@@ -326,14 +319,9 @@ class Runner(ABC):
     async def _read_to_end(self, start: str) -> bool:
         reader = self._runtime.store.read_all(after=start or None, **self._selection)
         events: list[Event] = []
-
-        def take(event: Event) -> bool:
-            events.append(event)
-            return len(events) == enough
-
         while True:
             enough = self._enough(events)
-            await self._runtime.consume(reader, take)
+            events += await self._runtime.take(reader, enough - len(events))
             is_complete = len(events) < enough
             if reader.checkpoint != start:
                 reached = await self._commit_batches(start, events, reader.checkpoint, is_complete=is_complete)
@@ -361,7 +349,7 @@ class Runner(ABC):
         try:
             return await self._commit_all(start, events, end)
         except CheckpointLostError:
-            if self._is_loss_safe:
+            if self._checkpoint.is_loss_safe:
                 return False
             raise
         except ProjectionFailed as failure:
@@ -382,9 +370,9 @@ class Runner(ABC):
     async def _commit_all(self, start: str, events: Sequence[Event], end: str) -> bool:
         """Apply the events between two checkpoints. Return False if the read model is not even at `start`."""
         apply = await self._prepare_batch(events, end)
-        async with self._timed_update() as update:
+        async with self._timed(), self._checkpoint.update() as update:
             if (stored := update.checkpoint) != start:  # Another runner has moved it.
-                if (start and not _includes(stored, start)) or origin_of(stored) != origin_of(end):
+                if (start and not includes(stored, start)) or origin_of(stored) != origin_of(end):
                     return False
                 done = positions_of(stored)
                 events = [event for event in events if event.position > done[event.partition]]
@@ -396,12 +384,6 @@ class Runner(ABC):
         self._forget_failure_before(end)
         await self._when_committed(events)
         return True
-
-    @asynccontextmanager
-    async def _timed_update(self) -> AsyncIterator[Update]:
-        with self._timed():
-            async with self._checkpoint.update() as update:
-                yield update
 
     async def _expired_positions(self) -> dict[int, int]:
         """Return the position up to which each partition has expired."""

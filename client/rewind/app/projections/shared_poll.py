@@ -50,7 +50,11 @@ class SharedPoll:
             if await self._runtime.acquire(lock, WAIT_MAX_S):
                 try:
                     if self._latest.number <= seen.number:
-                        await self._poll(poll)
+                        self._begin_read()  # It may fail before `record`.
+                        await poll()
+                except Exception as error:  # noqa: BLE001 - each caller decides whether it is permanent
+                    raise_if_interrupt(error)
+                    self._latest = Reading(self._number, error=error)
                 finally:
                     lock.release()
             elif now_s() > self._began_s + STUCK_S:
@@ -58,14 +62,6 @@ class SharedPoll:
             elif now_s() >= end_s:
                 break
         return max(seen, self._latest, key=lambda reading: reading.number)
-
-    async def _poll(self, poll: Callable[[], Awaitable[object]]) -> None:
-        self._begin_read()  # It may fail before `record`.
-        try:
-            await poll()
-        except Exception as error:  # noqa: BLE001 - each caller decides whether it is permanent
-            raise_if_interrupt(error)
-            self._latest = Reading(self._number, error=error)
 
     async def record(self, read: Callable[[], Awaitable[str | None]]) -> str:
         """Read the checkpoint, and give it to all who wait."""

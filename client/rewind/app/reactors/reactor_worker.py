@@ -9,7 +9,7 @@ from copy import copy
 from functools import partial
 from typing import Any, NamedTuple, Self
 
-from rewind.app.base.deadline import retry_pause_s
+from rewind.app.base.failures import PERMANENT, is_at_limit, is_outage, retry_pause_s
 from rewind.app.base.interrupts import raise_if_interrupt
 from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import now_s, resolve
@@ -22,19 +22,7 @@ from rewind.arguments import check_flag, check_group, check_max_attempts, check_
 from rewind.blocking.group import postpone
 from rewind.calls.calls import After
 from rewind.core.feed import NOW, Now
-from rewind.errors import (
-    AccessDenied,
-    Closed,
-    ContextNotFound,
-    DeadlineExceeded,
-    InvalidArgument,
-    OutcomeUnknown,
-    Overloaded,
-    ProtocolError,
-    RewindError,
-    StorageFull,
-    Unavailable,
-)
+from rewind.errors import Closed, DeadlineExceeded, InvalidArgument, RewindError, Unavailable
 from rewind.events import Event
 from rewind_cluster.protocol.group_messages import Wanted
 
@@ -55,15 +43,6 @@ class Membership(NamedTuple):
     skip_expired: bool
 
 
-def _is_outage(error: Exception) -> bool:
-    return isinstance(error, OutcomeUnknown) or (isinstance(error, RewindError) and error.retriable)
-
-
-def _is_at_limit(error: Exception | None) -> bool:
-    """Return whether a context's limit has refused a command. Unlike an outage, that has not waited for a timeout."""
-    return isinstance(error, StorageFull | Overloaded) and error.limit is not None
-
-
 class GroupWorker:
     """One member of a consumer group."""
 
@@ -75,7 +54,7 @@ class GroupWorker:
         check_prefix(membership.prefix)
         check_max_attempts(membership.max_attempts)
         self.name = check_group(name)
-        self._error: Exception | None = None
+        self.failure: Exception | None = None
         self.is_stopping = False
         self._title = f"{action.kind} {self.name!r}"
         self._action, self._runtime = action, action.runtime
@@ -94,20 +73,16 @@ class GroupWorker:
     @property
     def error(self) -> Exception | None:
         """A batch that stands still, or else the last failure. The worker itself is blocked in that batch."""
-        if (open_s := now_s() - self._batch_began_s) < STALL_S or (self._error and _is_outage(self._error)):
-            return self._error
+        if (open_s := now_s() - self._batch_began_s) < STALL_S or (self.failure and is_outage(self.failure)):
+            return self.failure
         return Unavailable(f"{self._title} has been in one batch for {open_s:.0f} s: all streams wait for a slow call")
-
-    @error.setter
-    def error(self, error: Exception | None) -> None:
-        self._error = error
 
     async def check(self) -> None:
         """Join the group. With `NOW` that cannot be left to `run`, which would miss what is appended meanwhile."""
         try:
             await self._join()
         except RewindError as error:
-            if self._membership.after is NOW or not _is_outage(error):
+            if self._membership.after is NOW or not is_outage(error):
                 raise
 
     async def run(self) -> None:
@@ -116,7 +91,7 @@ class GroupWorker:
             while not self.is_stopping:
                 await (self._work() if self._group else self._try_to_join())
         except Exception as error:
-            self._error = error
+            self.failure = error
             level = logging.INFO if isinstance(error, Closed) else logging.ERROR
             log.log(level, "%s ends: %s", self._title, describe(error))
             raise
@@ -181,8 +156,8 @@ class GroupWorker:
     async def _settle_next(self, wait_s: float) -> Event | None:
         """React to one event in the caller's thread, which may have a test's transaction. A failure is no attempt."""
         if not self._is_in_caller:  # `run` does that.
-            if self._error:
-                raise self._error
+            if self.failure:
+                raise self.failure
             await self._runtime.sleep(CATCH_UP_POLL_S)
             return None
         if not (deliveries := await resolve(self._group.poll(1, wait_s))):
@@ -200,9 +175,9 @@ class GroupWorker:
         try:
             await self._join()
         except RewindError as error:
-            if not _is_outage(error):
+            if not is_outage(error):
                 raise
-            self._error = error
+            self.failure = error
             log.error("%s will try again to join its group: %s", self._title, error)
             await self._runtime.sleep(OUTAGE_PAUSE_S)
 
@@ -256,11 +231,11 @@ class GroupWorker:
                     self._failures[source] = error
             # At a limit, one event after each pause shows when there is room. Batches then grow with each success.
             grown = min(2 * self._batch_events, self._action.batch_events)
-            self._batch_events = 1 if any(map(_is_at_limit, errors)) else grown
+            self._batch_events = 1 if any(map(is_at_limit, errors)) else grown
         if self._failures:
             own = self._group.partitions
             self._failures = {source: error for source, error in self._failures.items() if source[0] in own}
-        self._error = next(reversed(self._failures.values()), None)
+        self.failure = next(reversed(self._failures.values()), None)
         if deliveries and self._batch_events == 1:
             await self._runtime.sleep(OUTAGE_PAUSE_S)
 
@@ -270,7 +245,7 @@ class GroupWorker:
             return None
         try:
             await self._handle(delivery, obstacles)
-        except (AccessDenied, Closed, ContextNotFound, ProtocolError):  # The store has failed, and not this event.
+        except PERMANENT:  # The store has failed, and not this event.
             postpone(delivery, 0)
             raise
         except Exception as error:  # noqa: BLE001 - logged and retried
@@ -292,13 +267,13 @@ class GroupWorker:
 
     def _fail(self, delivery: Any, error: Exception) -> Exception | None:
         event = delivery.event
-        if isinstance(error, OtherVersionsEvent) or _is_at_limit(error):
+        if isinstance(error, OtherVersionsEvent) or is_at_limit(error):
             postpone(delivery, pause_s := OUTAGE_PAUSE_S)
-            subject = "" if _is_at_limit(error) else event.type
+            subject = "" if is_at_limit(error) else event.type
             if now_s() < self._report_s.get(subject, 0):
                 return error
             self._report_s[subject] = now_s() + REPORT_S
-        elif _is_outage(error):
+        elif is_outage(error):
             postpone(delivery, pause_s := OUTAGE_PAUSE_S)
         elif delivery.attempt < self._membership.max_attempts:
             delivery.nack(pause_s := retry_pause_s(delivery.attempt - 1))

@@ -11,12 +11,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from itertools import chain
 from operator import attrgetter
 from os import PathLike
 from typing import Any, NamedTuple
 
-from rewind.app.base.deadline import retry_pause_s
+from rewind.app.base.failures import PERMANENT, TEMPORARY, retry_pause_s
 from rewind.app.base.interrupts import is_interrupt
 from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import now_s
@@ -24,25 +23,12 @@ from rewind.app.base.spans import in_span, span_opener
 from rewind.app.base.timer_events import Fired, Timer, present, timers_to_write
 from rewind.app.commands.cache import Folded
 from rewind.app.commands.stream_commands import TIMEOUT_S, Executor, check_list
-from rewind.app.projections.runner import Apply, Runner, origin_of, present_checkpoint
+from rewind.app.projections.runner import Apply, Runner, includes, origin_of, present_checkpoint
 from rewind.app.timers.timer_index import AT_ONCE_US, Row, TimerIndex, from_us, to_us
 from rewind.app.timers.timer_losses import TimerLosses
 from rewind.arguments import check_limit, check_prefix, check_stream
-from rewind.errors import (
-    AccessDenied,
-    Closed,
-    ContextNotFound,
-    DeadlineExceeded,
-    EventsDeleted,
-    InvalidArgument,
-    OutcomeUnknown,
-    Overloaded,
-    ProtocolError,
-    StorageFull,
-    Unavailable,
-)
+from rewind.errors import EventsDeleted, InvalidArgument
 from rewind.events import TIMERS_TYPE, TOMBSTONE_TYPES, Event
-from rewind.tokens import has_reached
 
 Handlers = Mapping[str, Callable[[Any, Timer], object]]
 
@@ -51,9 +37,6 @@ ROUND_TIMERS = 256  # They share one check of the cluster's time, and one transa
 ERRORS_MAX = 1000  # Only the latest errors are kept, because each holds its frames, and so a stream's state.
 TRACED_EVENTS_MAX = 100  # A timer's span is worth one short read.
 RUNAWAY_ROUNDS = 50  # Fewer could be a handler that sets its timer again a few times, and then stops.
-
-_PERMANENT = AccessDenied, Closed, ContextNotFound, ProtocolError
-_TEMPORARY = DeadlineExceeded, OutcomeUnknown, Overloaded, StorageFull, Unavailable
 
 
 class _Attempt(NamedTuple):
@@ -97,8 +80,6 @@ def _check_handlers(handlers: object) -> None:
 class TimerWorker(Runner):
     """Fires the timers of the streams with a prefix."""
 
-    _is_loss_safe = True
-
     def __init__(
         self, executor: Executor[Any, Any], handlers: Handlers, path: str | PathLike[str] | None, prefix: str
     ) -> None:
@@ -110,6 +91,7 @@ class TimerWorker(Runner):
         self._index = TimerIndex(path, check_prefix(prefix))
         selection = {"types": sorted([TIMERS_TYPE, *TOMBSTONE_TYPES]), "prefix": prefix, "skip_expired": True}
         super().__init__(executor.runtime, f"{TIMERS_TYPE} {prefix}", self._index.file, BATCH_EVENTS, **selection)
+        self._checkpoint.is_loss_safe = True
 
     async def prepare(self) -> str:
         """Return the checkpoint to start from, after emptying an index that this context has not produced.
@@ -119,10 +101,8 @@ class TimerWorker(Runner):
         """
         await self._runtime.offload(self._index.file.create)
         with suppress(InvalidArgument):
-            if not (stored := await super().prepare()):
-                return stored
-            heads = await present_checkpoint(self._runtime)
-            if origin_of(stored) == origin_of(heads) and has_reached(heads, stored):
+            stored = await super().prepare()
+            if not stored or includes(await present_checkpoint(self._runtime), stored):
                 return stored
         log.warning("the index of %r is from another context or from before a restore, so it is rebuilt", self.name)
         await self.rebuild(partial(self._runtime.offload, self._index.clear))
@@ -229,7 +209,7 @@ class TimerWorker(Runner):
                 if not (turn.has_outage or (may_stop and self.is_stopping))
             ]
 
-        attempts = list(chain.from_iterable(await self._runtime.map(attempt, list(by_stream.values()))))
+        attempts = [each for own in await self._runtime.map(attempt, list(by_stream.values())) for each in own]
         for row, each in attempts:
             self._errors.pop((row.stream, row.name, row.at_us), None)
             if each.error:
@@ -249,17 +229,16 @@ class TimerWorker(Runner):
             try:
                 cause = await self._listing_of(row) if row.at_us <= turn.now_us else None
                 not_fired = await in_span(self._runtime, cause, self._execute(turn, row.stream, own))
+                break
             except Exception as error:
                 is_foreign = error is not turn.handler_error
-                if row.at_us > turn.now_us or is_interrupt(error) or (is_foreign and isinstance(error, _PERMANENT)):
+                if row.at_us > turn.now_us or is_interrupt(error) or (is_foreign and isinstance(error, PERMANENT)):
                     raise  # The store has failed, and not this timer.
-                turn.has_outage = is_foreign and isinstance(error, _TEMPORARY)
+                turn.has_outage = is_foreign and isinstance(error, TEMPORARY)
                 turn.failed.add(turn.chosen)
                 if turn.has_outage or turn.chosen == own:  # An earlier timer's failure is reported at its own row.
                     error.add_note(f"timer {row.name!r} of stream {row.stream!r} failed")
                     return _Attempt(_postponed(row, turn.now_us, error), error=error)
-            else:
-                break
         if not not_fired:
             return _Attempt(None if turn.chosen == own else row, turn.chosen.at)
         if not_fired.is_pending:

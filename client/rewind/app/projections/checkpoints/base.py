@@ -30,6 +30,13 @@ class LockedError(Exception):
         self.limit_s = limit_s
 
 
+async def pause_for_lock(runtime: Runtime, end_s: float) -> None:
+    """Pause before the next attempt to take a lock, or raise `LockedError` from `end_s` on."""
+    if now_s() >= end_s:
+        raise LockedError
+    await runtime.sleep(BUSY_PAUSE_S)
+
+
 class CheckpointLostError(InvalidArgument):
     """The checkpoint of a running projection has vanished. The argument is the projection's name."""
 
@@ -60,6 +67,7 @@ class Checkpoint(ABC):
     """The checkpoint of one projection. `selection` describes its filter, which all runners must share."""
 
     can_roll_back = True
+    is_loss_safe = False  # whether all events may be applied again if it is lost
 
     def __init__(self, runtime: Runtime, begin: Any, name: str, selection: str) -> None:
         self.name = name
@@ -99,10 +107,10 @@ class Checkpoint(ABC):
         """Begin a transaction that has locked the checkpoint."""
 
     @abstractmethod
-    async def reset(self, clear: Clear, *, is_loss_safe: bool) -> None:
+    async def reset(self, clear: Clear) -> None:
         """Empty the read model and go back to the start, atomically."""
 
-    async def prepare(self, *, is_loss_safe: bool) -> None:  # noqa: B027 - optional
+    async def prepare(self) -> None:  # noqa: B027 - optional
         """Create what `update` needs. Unless `is_loss_safe`, warn if that may have existed before."""
 
     async def check_handler(self, tx: Any) -> None:  # noqa: B027 - optional
@@ -169,7 +177,7 @@ class MemoryCheckpoint(Checkpoint):
                 raise
             self._content.rows[self.name] = update.checkpoint, self._selection
 
-    async def reset(self, clear: Clear, *, is_loss_safe: bool) -> None:  # noqa: ARG002
+    async def reset(self, clear: Clear) -> None:
         """Replace the model with a new one, and send all its projections back to the start."""
         content = self._content
         async with self._writing():
@@ -182,10 +190,10 @@ class MemoryCheckpoint(Checkpoint):
         content, end_s = self._content, now_s() + LOCK_WAIT_S
         wait_s = BUSY_PAUSE_S if isinstance(self._runtime, Asyncio) else LOCK_WAIT_S
         while not content.lock.acquire(timeout=wait_s):
-            await self._pause_before(end_s)
+            await pause_for_lock(self._runtime, end_s)
         try:
             while content.has_writer:
-                await self._pause_before(end_s)
+                await pause_for_lock(self._runtime, end_s)
             content.has_writer = True
             try:
                 yield
@@ -193,8 +201,3 @@ class MemoryCheckpoint(Checkpoint):
                 content.has_writer = False
         finally:
             content.lock.release()
-
-    async def _pause_before(self, end_s: float) -> None:
-        if now_s() >= end_s:
-            raise LockedError
-        await self._runtime.sleep(BUSY_PAUSE_S)

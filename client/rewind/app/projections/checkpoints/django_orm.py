@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, asynccontextmanager, contextmanag
 from importlib import import_module
 from typing import Any
 
-from rewind.app.base.runtimes import Asyncio, Runtime, run_blocking
+from rewind.app.base.runtimes import run_blocking
 from rewind.app.projections.checkpoints.base import LOCK_WAIT_S
 from rewind.app.projections.checkpoints.drivers import in_pyformat
 from rewind.app.projections.checkpoints.sql import SqlCheckpoint
@@ -67,11 +67,6 @@ class DjangoCheckpoint(SqlCheckpoint):
     """A row in a `DjangoDatabase`."""
 
     _begin: DjangoDatabase
-
-    def __init__(self, runtime: Runtime, begin: DjangoDatabase, name: str, selection: str) -> None:
-        if isinstance(runtime, Asyncio):
-            raise InvalidArgument("Django has no asynchronous transactions: use Projection, which runs in a thread")
-        super().__init__(runtime, begin, name, selection)
 
     @property
     def is_bound_to_thread(self) -> bool:

@@ -8,7 +8,7 @@ import threading
 from contextlib import ExitStack
 
 from rewind.app.base.runtimes import Asyncio, Runtime, now_s
-from rewind.app.projections.checkpoints.base import LockedError
+from rewind.app.projections.checkpoints.base import pause_for_lock
 from rewind.app.projections.checkpoints.drivers import single_connection_pool
 from rewind.app.projections.databases import BUSY_PAUSE_S
 
@@ -28,9 +28,7 @@ class Turns:
         """Wait for the connection if it is known to be shared, because even a `BEGIN` may disturb its user."""
         end_s = now_s() + wait_s
         while (self.pool or self._is_shared) and not self._take(self.pool or self._first, turn):
-            if now_s() >= end_s:
-                raise LockedError
-            await self._runtime.sleep(BUSY_PAUSE_S)
+            await pause_for_lock(self._runtime, end_s)
 
     async def after_begin(self, tx: object, turn: ExitStack) -> None:
         """Wait for the connection that `begin` has returned. Giving up would roll back its user's transaction."""

@@ -92,24 +92,24 @@ class SqlCheckpoint(Checkpoint):
         """Whether another thread might get another database, or an error."""
         return self._turns.pool is not None
 
-    async def prepare(self, *, is_loss_safe: bool) -> None:
+    async def prepare(self) -> None:
         """Create the table and the row, and refuse a `begin` that does not roll back."""
         try:
-            await self._prepare(is_loss_safe=is_loss_safe)
+            await self._prepare()
         except (InvalidArgument, LockedError):
             raise
         except Exception as error:  # noqa: BLE001 - PostgreSQL may refuse one of two concurrent creations
             raise_if_interrupt(error)
-            await self._prepare(is_loss_safe=is_loss_safe)
+            await self._prepare()
 
-    async def _prepare(self, *, is_loss_safe: bool) -> None:
+    async def _prepare(self) -> None:
         if (rows := await self._rows()) is None:
-            is_harmless = is_loss_safe or await self._is_empty()
+            is_harmless = self.is_loss_safe or await self._is_empty()
             await self._commit(_CREATE)
             self._report_start("has created the table rewind_checkpoints", is_harmless=is_harmless)
-        elif not rows and not is_loss_safe and not await self._commit(_SELECT_ANY):
+        elif not rows and not self.is_loss_safe and not await self._commit(_SELECT_ANY):
             self._report_start("has found the table rewind_checkpoints empty", is_harmless=await self._is_empty())
-        elif not rows and not is_loss_safe and self._has_seen_row:
+        elif not rows and not self.is_loss_safe and self._has_seen_row:
             log.warning(
                 "%r has lost its row in rewind_checkpoints, and starts over. Unless its tables were emptied too, it "
                 "now applies its events a second time: %s",
@@ -209,12 +209,12 @@ class SqlCheckpoint(Checkpoint):
         if flush := getattr(tx, "flush", None):
             await resolve(flush())
 
-    async def reset(self, clear: Clear, *, is_loss_safe: bool) -> None:
+    async def reset(self, clear: Clear) -> None:
         """Empty the read model and go back to the start, atomically."""
         if clear is None:
             raise InvalidArgument("rebuild needs a function that empties the read model's tables")
         self._has_seen_row = False  # A rebuild is the remedy for a lost row.
-        await self.prepare(is_loss_safe=is_loss_safe)
+        await self.prepare()
         async with self._transaction_from(_LOCK) as (tx, _):
             await self._execute(tx, _SAVEPOINT)
             await resolve(clear(tx))
@@ -250,22 +250,18 @@ class SqlCheckpoint(Checkpoint):
         is_read = statement.startswith("SELECT")
         async with self._transaction(wait_s, is_read=is_read) as tx:
             self._dialect = drivers.dialect_of(tx)
-            async with self._limited_wait(tx, wait_s, is_read=is_read):
-                rows = await self._execute(tx, statement, **values)
-            yield tx, rows
+            yield tx, await self._execute_within(wait_s, tx, statement, is_read=is_read, **values)
 
-    @asynccontextmanager
-    async def _limited_wait(self, tx: Any, wait_s: float, *, is_read: bool) -> AsyncIterator[None]:
+    async def _execute_within(self, wait_s: float, tx: Any, statement: str, is_read: bool, **values: str) -> list[Any]:
         """Limit the wait for locks, and then restore the connection's own limit, which is meant for the handlers."""
         if self._dialect not in _SET_LOCK_TIMEOUT_MS or (is_read and isinstance(self._begin, SqliteFile)):
-            yield  # In WAL mode, a reader waits for no writer.
-            return
+            return await self._execute(tx, statement, **values)  # In WAL mode, a reader waits for no writer.
         [[own_ms]] = await self._execute(tx, _GET_LOCK_TIMEOUT_MS[self._dialect])
         set_limit = _SET_LOCK_TIMEOUT_MS[self._dialect].format
         await self._execute(tx, set_limit(max(1, int(wait_s * 1000))))
         is_aborted = False
         try:
-            yield
+            return await self._execute(tx, statement, **values)
         except BaseException as error:
             is_aborted = self._dialect == "postgresql"  # Its rollback restores the limit.
             if drivers.is_lock_timeout(error):
@@ -333,9 +329,9 @@ class SqliteCheckpoint(SqlCheckpoint):
             self._deletions += update.has_tombstone
         await self.purge()
 
-    async def reset(self, clear: Clear, *, is_loss_safe: bool) -> None:
+    async def reset(self, clear: Clear) -> None:
         """Empty the read model and go back to the start, atomically."""
-        await super().reset(clear, is_loss_safe=is_loss_safe)
+        await super().reset(clear)
         self._deletions += 1
         await self.purge()
 

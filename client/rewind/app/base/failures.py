@@ -1,0 +1,33 @@
+"""Failures of timers and reactions: which ones end a worker, which ones pass, and the pause before a retry."""
+
+from rewind.errors import (
+    AccessDenied,
+    Closed,
+    ContextNotFound,
+    DeadlineExceeded,
+    OutcomeUnknown,
+    Overloaded,
+    ProtocolError,
+    RewindError,
+    StorageFull,
+    Unavailable,
+)
+
+PERMANENT = AccessDenied, Closed, ContextNotFound, ProtocolError
+TEMPORARY = DeadlineExceeded, OutcomeUnknown, Overloaded, StorageFull, Unavailable
+RETRY_MAX_S = 300
+
+
+def retry_pause_s(failures: int) -> int:
+    """Return the pause after the failure of a timer or a reaction that has failed so often before."""
+    return min(1 << failures, RETRY_MAX_S)
+
+
+def is_outage(error: Exception) -> bool:
+    """Return whether a reaction has failed because of the cluster's state, so that it counts as no attempt."""
+    return isinstance(error, OutcomeUnknown) or (isinstance(error, RewindError) and error.retriable)
+
+
+def is_at_limit(error: Exception | None) -> bool:
+    """Return whether a context's limit has refused a command. Unlike an outage, that has not waited for a timeout."""
+    return isinstance(error, StorageFull | Overloaded) and error.limit is not None

@@ -22,6 +22,7 @@ from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice, takewhile
+from operator import is_
 from typing import NamedTuple, TypeVar
 
 from rewind_cluster.deletion.fields import Content
@@ -312,6 +313,8 @@ class Compaction:
         is_dead = [
             self._is_expired(entry) or (not entry.event_count and entry.kind is not MEMBERSHIP) for entry in thinned
         ]
+        if not any(is_dead) and all(map(is_, thinned, before)):  # This holds for most of the walk.
+            return _Rewrite([], [])
         replacements = list(_replacements(before, merge_gaps(thinned, is_dead, self.horizon)))
         self._check(replacements)
         if not self._store.space.allows_growth():

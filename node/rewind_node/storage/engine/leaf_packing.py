@@ -6,7 +6,7 @@ partly empty. But when a third row follows two that take half a page each, the f
 ready, and none is split. Only the use of space depends on this behaviour of LMDB, and not the table's contents.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from rewind_node.storage.base.tables import Pair
 
@@ -15,20 +15,21 @@ POINTER_BYTES = 2  # A page's header has one for each node.
 PAGE_NUMBER_BYTES = 8  # A node has this in place of a value that gets pages of its own.
 
 
-def leaf_bytes(row: Pair, page_value_bytes: int) -> int:
-    """Return how much of a leaf page a row takes."""
-    key, value = row
-    size = len(value) if len(value) <= _inline_bytes_max(key, page_value_bytes) else PAGE_NUMBER_BYTES
-    size += NODE_HEADER_BYTES + len(key)
-    return size + size % 2 + POINTER_BYTES
+def leaf_sizes(rows: Iterable[Pair], page_value_bytes: int) -> list[int]:
+    """Return how much of a leaf page each row takes. Compaction asks that of every row, so there is no call for one."""
+    pair_bytes_max = _inline_bytes_max(b"", page_value_bytes)
+    sizes = [
+        size if (size := len(key) + len(value)) <= pair_bytes_max else len(key) + PAGE_NUMBER_BYTES
+        for key, value in rows
+    ]
+    return [NODE_HEADER_BYTES + size + size % 2 + POINTER_BYTES for size in sizes]
 
 
-def full_pages(rows: Iterable[Pair], page_value_bytes: int) -> Iterator[list[Pair]]:
+def full_pages(rows: Sequence[Pair], page_value_bytes: int) -> Iterator[list[Pair]]:
     """Divide consecutive rows among as few leaf pages as possible."""
     page: list[Pair] = []
     left_bytes = page_value_bytes
-    for row in rows:
-        size = leaf_bytes(row, page_value_bytes)
+    for row, size in zip(rows, leaf_sizes(rows, page_value_bytes), strict=True):
         if size > left_bytes:
             yield page
             page, left_bytes = [], page_value_bytes

@@ -48,7 +48,7 @@ from rewind_node.storage.engine.journal import (
     Journal,
     sync_directory,
 )
-from rewind_node.storage.engine.leaf_packing import full_pages, leaf_bytes, placeholders
+from rewind_node.storage.engine.leaf_packing import full_pages, leaf_sizes, placeholders
 from rewind_node.storage.engine.lmdb_map import release_in_slices
 from rewind_node.storage.engine.lmdb_pages import NO_PAGE, NUMBER, PAGE_HEADER_BYTES, TABLE_ROOT
 from rewind_node.storage.engine.lmdb_reader import (
@@ -215,7 +215,7 @@ class LmdbEngine(LmdbWriter):
             rows = list(self.scan(table, start, stop, stored=True))
             return PageUse(
                 sum(len(value) for _, value in rows),
-                sum(leaf_bytes(row, self.page_value_bytes) for row in rows),
+                sum(leaf_sizes(rows, self.page_value_bytes)),
                 self._transaction.stat(self._tables[table])["leaf_pages"] * self.page_value_bytes,
             )
         return PageUse()

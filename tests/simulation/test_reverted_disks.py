@@ -43,6 +43,14 @@ def test_the_last_copy_is_kept_if_a_gap_of_the_same_term_covers_its_end():
     assert any("its snapshot has other positions" in line for line in outcome.trace_lines)
 
 
+@pytest.mark.parametrize("seed", [784_264, 784_354])
+def test_the_deletions_of_a_second_history_spare_a_last_copy_that_a_gap_has_joined_to_it(seed):
+    outcome = run(with_misses(draw_plan(seed)))
+
+    assert not outcome.findings
+    assert outcome.counts["cluster"]["diverged replicas"]
+
+
 def test_a_follower_whose_log_continues_the_idle_leaders_in_the_same_term_is_marked():
     outcome = run(with_misses(draw_plan(761_489)), keep_trace=True)
 

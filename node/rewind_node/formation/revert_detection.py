@@ -72,7 +72,6 @@ class RevertDetector:
         self._timeout_us = state.options.election_timeout_ms * US_PER_MS
         self._first_turn_us = FOREVER_US  # The wait begins then, because loading the replicas may take long.
         self._answered: set[str] = set()  # the members that have welcomed this process
-        self._reverted: set[str] = set()  # the members that have taken part without what this node has witnessed
         self._logs: dict[int, tuple[int, int, bytes]] = {}  # each replica's term, vote and last digest, as counted
         self._has_counted = False
         self._covered_since_us = FOREVER_US
@@ -164,8 +163,10 @@ class RevertDetector:
         if state.map is None:
             return
         self._check(node, welcome.witnessed)
-        if welcome.may_have_lost and node.id not in self._reverted:
-            self._reverted.add(node.id)
+        if not welcome.may_have_lost:
+            state.reverted_members.discard(node.id)
+        elif node.id not in state.reverted_members:
+            state.reverted_members.add(node.id)
             for replica in state.replicas.values():
                 replica.raft.log.protect(replica.raft.log.persisted)
         if node.id in state.map.nodes:

@@ -9,6 +9,9 @@ Otherwise a context with retention could fill the disk under steady load.
 
 A compaction that has postponed entries for lack of disk space is repeated when the reserve is free again, or under the
 next snapshot, whose deletions may free space. One that has paused tries again at each poll.
+
+No compaction begins on a node that knows of a second history. A gap may have joined that to one of its logs unnoticed,
+and its deletions would then remove the only copy of events of the first.
 """
 
 from dataclasses import dataclass
@@ -83,8 +86,14 @@ class Compactor:
                     and replica.partition not in self._postponed
                     and replica.damage is None
                     and is_due(replica.index, replica.compacted)
+                    and not self._knows_second_history()
                 ):
                     self._start(replica)
+
+    def _knows_second_history(self) -> bool:
+        state = self._state
+        has_diverged = any(repair.diverged for repair in state.repairs.values())
+        return has_diverged or any(node in state.cluster_map.nodes for node in state.reverted_members)
 
     def _must_wait(self, postponed: _Running) -> bool:
         replica = postponed.replica

@@ -2,10 +2,13 @@
 
 from dataclasses import replace
 
+import msgspec
 import pytest
 from node_cores.cluster import Cluster
+from node_cores.operator import becomes_well
 from node_cores.reverts import WITNESSED_MS, begin_second_history, copied, digests, put_back, start_and_elect, write
 from node_storage.corruption import flip
+from planted.compaction_scripts import PARTITION, SECRET, lab
 
 from rewind_cluster.entry import Entry
 from rewind_cluster.protocol.client_messages import Code, GetVersion
@@ -126,6 +129,28 @@ def test_a_longer_log_of_the_idle_leaders_own_term_is_kept_and_reported(cluster,
     assert "node n1: its log has diverged" in status(absent.state)["attention"][0]
     assert holder.state.repairs[partition].diverged == len(common) + 1
     assert digests(holder, partition) == before
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quiet_logs")
+def test_a_witness_of_a_second_history_compacts_nothing_while_the_reverted_node_is_a_member(monkeypatch):
+    def answer(detector, *messages, real=RevertDetector.answer):
+        return msgspec.structs.replace(real(detector, *messages), may_have_lost=detector._state.me.id == reverted_id)
+
+    with lab(Cluster) as it:
+        reverted_id = it.other.state.me.id
+        monkeypatch.setattr(RevertDetector, "answer", answer)
+        it.follower.crash(), it.follower.start()
+        becomes_well(it.cluster)
+
+        it.append("person", SECRET), it.delete("person")
+        it.await_compaction(it.leader)
+        it.cluster.turns(3000)
+
+        assert it.has_secret(it.follower)
+        it.other.wipe(), it.other.start()
+        it.cluster.until(lambda: it.follower.state.replicas[PARTITION].compacted)
+        assert not it.has_secret(it.follower)
 
 
 def test_a_witness_keeps_even_the_entries_that_it_does_not_know_as_committed(cluster):

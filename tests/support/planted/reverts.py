@@ -25,6 +25,7 @@ from rewind_node.formation import longer_logs, other_clusters
 from rewind_node.formation.outdated_logs import OutdatedLogs
 from rewind_node.formation.revert_detection import RevertDetector
 from rewind_node.health import reverts
+from rewind_node.maintenance.compactor import Compactor
 from rewind_node.partition import repair
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.repair import Repair
@@ -326,6 +327,13 @@ PLANTS = (
         ),
     ),
     _plant(
+        "last copy compacted",
+        "a node that knows of a second history goes on compacting its logs",
+        "the deletions of the second history remove events of the first",
+        1,
+        Returns(Compactor._knows_second_history, value=False),
+    ),
+    _plant(
         "leader of a lost history kept",
         "a client never believes a leader of a lower term than it has known",
         "its readers cannot ask the leader, and get no error",
@@ -464,6 +472,10 @@ SHOWN_BY_TEST = {
     "idle leader hides a longer log": (
         DIVERGED,
         "test_a_longer_log_of_the_idle_leaders_own_term_is_kept_and_reported",
+    ),
+    "last copy compacted": (
+        DIVERGED,
+        "test_a_witness_of_a_second_history_compacts_nothing_while_the_reverted_node_is_a_member",
     ),
     "own gap hides a longer log": (DIVERGED, "test_a_longer_log_of_the_idle_leaders_own_term_is_kept_and_reported"),
     "gap hides a diverged log": (

@@ -36,10 +36,10 @@ from rewind_node.partition.deletion.entry_compaction import (
     CompactionError,
     Reduced,
     check_compacted,
+    last_watermarks,
     merge_gaps,
     reduce_events,
     remove_events,
-    watermarks_of,
 )
 from rewind_node.partition.indexes.position_index import ROW_POSITIONS_MAX
 from rewind_node.storage.base.layout import COMPACT_ROWS
@@ -166,8 +166,10 @@ class Compaction:
         return entry.first_index if entry.is_gap else unpack_part(next(iterate_body(entry.body)).payload)[0]
 
     def _collect(self, entry: Entry) -> None:
-        self._watermarks.update((watermark.context, watermark) for watermark in watermarks_of(entry))
-        for record in iterate_body(entry.body) if entry.event_count else ():
+        if not entry.event_count:
+            self._watermarks |= last_watermarks([entry])
+            return
+        for record in iterate_body(entry.body):
             if record.kind == RecordKind.DELETION:
                 deletion = unpack_deletion(record.payload)
                 self._deletions[entry.context].setdefault(deletion.stream, []).append((entry.index, deletion))
@@ -308,7 +310,7 @@ class Compaction:
     def _plan(self, entries: list[Entry]) -> _Rewrite:
         """Return the checked result of compacting consecutive entries, and write nothing."""
         before = [*self._gap_at(entries[0].first_index - 1), *entries, *self._gap_at(entries[-1].index + 1)]
-        thinned = list(map(self._without_deleted_events, before))
+        thinned = list(map(self._without_deleted_events, before)) if self._deletions else before
         # An entry without events can go, because the snapshot has its effects. Raft still needs membership entries.
         is_dead = [
             self._is_expired(entry) or (not entry.event_count and entry.kind is not MEMBERSHIP) for entry in thinned

@@ -157,9 +157,14 @@ def watermarks_of(entry: Entry) -> Iterator[LowWatermark]:
         yield from (unpack_watermark(record.payload) for record in records if record.kind == RecordKind.WATERMARK)
 
 
+def last_watermarks(entries: Sequence[Entry]) -> dict[int, LowWatermark]:
+    """Return the last watermark of each context in some entries."""
+    return {each.context: each for entry in entries if not entry.event_count for each in watermarks_of(entry)}
+
+
 def as_gap(entries: Sequence[Entry], horizon: int) -> Entry:
     """Return the gap that replaces adjacent entries of one term. It keeps the last watermark of each context."""
-    watermarks = {watermark.context: watermark for entry in entries for watermark in watermarks_of(entry)}
+    watermarks = last_watermarks(entries)
     horizon = max(horizon, *(entry.horizon for entry in entries))
     body = b"".join(map(pack_watermark, watermarks.values()))
     return entries[-1].as_gap(entries[0].first_index, entries[0].previous_digest, horizon, body)
@@ -184,12 +189,12 @@ def _within_limit(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
     group: list[Entry] = []
     contexts: set[int] = set()
     for entry in entries:
-        own = {watermark.context for watermark in watermarks_of(entry)}
-        if own and group and len(contexts | own) > GAP_WATERMARKS_MAX:
-            yield group
-            group, contexts = [], set()
+        if not entry.event_count and (own := set(last_watermarks([entry]))):
+            if group and len(contexts | own) > GAP_WATERMARKS_MAX:
+                yield group
+                group, contexts = [], set()
+            contexts |= own
         group.append(entry)
-        contexts |= own
     yield group
 
 

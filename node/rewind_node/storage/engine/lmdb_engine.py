@@ -24,7 +24,7 @@ Everything happens on one thread. There are no long read transactions, because o
 import contextlib
 import mmap
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from pathlib import Path
 from typing import Any
 
@@ -212,7 +212,7 @@ class LmdbEngine(LmdbWriter):
     def page_use(self, table: str, start: bytes, stop: bytes) -> PageUse:
         """Return what the rows with `start <= key < stop` take of the pages. A corrupt page counts as nothing."""
         with contextlib.suppress(DamagedError):
-            rows = list(self.scan(table, start, stop, stored=True))
+            rows = self._cached_rows(table, start, stop)
             return PageUse(
                 sum(len(value) for _, value in rows),
                 sum(leaf_sizes(rows, self.page_value_bytes)),
@@ -231,9 +231,18 @@ class LmdbEngine(LmdbWriter):
             self._write("put", table, [first])  # If its page became empty, LMDB would refill it from the one before.
             self._write("delete_range", table, start + b"\0", stop, None)
             self._write("put", table, [*others, *rows])
-            if self.count(table) != count or list(self.scan(table, start, stop, stored=True)) != list(rows):
+            if self.count(table) != count or self._cached_rows(table, start, stop) != list(rows):
                 raise DamagedError(f"a corrupt key misdirects the search for {start.hex()} in table {table}")
         return pages[-1][0][0]
+
+    def _cached_rows(self, table: str, start: bytes, stop: bytes) -> list[Pair]:
+        """Return stored rows that were just read or written. Unlike `scan`, this runs no Python code for each."""
+        is_before_stop = (stop,).__gt__  # Pairs compare by their keys.
+        try:
+            with self._transaction.cursor(self._tables[table]) as cursor:
+                return list(takewhile(is_before_stop, cursor.iternext())) if cursor.set_range(start) else []
+        except lmdb.Error as error:
+            raise self._failure(error) from error
 
     def has_room(self, size: int) -> bool:
         """Return whether the disk can take so many bytes of changed pages, whatever is left of its reserve."""

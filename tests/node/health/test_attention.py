@@ -10,7 +10,7 @@ NAMES = ("n1", "n2", "n3")
 def node(name, **more):
     addresses = {"address": f"{name}:7070", "peer_address": f"{name}:7071"}
     well = {"state": "up", "duty": "active", "former": False, "reasons": [], "warnings": [], "unheard": []}
-    return {"name": name, "id": name, "clock_ahead_ms": 0, "replicas": 1} | addresses | well | more
+    return {"name": name, "id": name, "clock_ahead_ms": 0, "replicas": 1, "keeps_data": False} | addresses | well | more
 
 
 def nodes(**last):

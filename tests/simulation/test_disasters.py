@@ -67,7 +67,7 @@ def test_every_invariant_holds_in_a_split_cluster(seed: int) -> None:
 
 @pytest.mark.tooling
 def test_streams_in_the_wrong_child_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Splitter, "_owner", lambda *_: 0)
+    monkeypatch.setattr(Splitter, "owner", lambda *_: 0)
 
     outcome = run(draw_plan(WITH_DELETIONS))
 

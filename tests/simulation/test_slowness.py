@@ -1,5 +1,6 @@
 """The cluster makes progress while something is slow, and the checker finds planted bugs that prevent it."""
 
+import inspect
 from dataclasses import replace
 
 import pytest
@@ -41,7 +42,7 @@ BUGS = {  # the fault, the finding, and the function with the condition that nev
         LINK,
         CONSUMER_BEHIND,
         feeds.Subscriptions._probe_answered,
-        "request.error is None and request.result > feed.through",
+        "request.result > feed.through",
     ),
 }
 
@@ -77,8 +78,10 @@ def test_a_subscriber_with_a_short_timeout_is_given_the_round_trips_to_a_distant
 @pytest.mark.tooling
 def test_a_planted_bug_is_found(name, monkeypatch):
     kind, finding, function, condition = BUGS[name]
+    keyword = "elif" if f"elif {condition}:" in inspect.getsource(function) else "if"
+    change = Change(function, f"- {keyword} {condition}:\n+ {keyword} False:")
 
-    with planted(Plant(name, name, finding, 0, (), (Change(function, f"- if {condition}:\n+ if False:"),))):
+    with planted(Plant(name, name, finding, 0, (), (change,))):
         assert finding in findings_under(kind, monkeypatch)
 
 

@@ -144,7 +144,8 @@ def test_invalid_arguments_cause_no_crash_and_no_reference_leak(native: ModuleTy
     with suppress(Exception):
         compiled(*[stranger] * len(USUAL[name]))
 
-    assert sys.getrefcount(stranger) == 2
+    untouched = object()  # From Python 3.14 on, the argument of a call counts as no reference.
+    assert sys.getrefcount(stranger) == sys.getrefcount(untouched)
 
 
 @pytest.mark.parametrize("seed", PARSER_SEEDS)

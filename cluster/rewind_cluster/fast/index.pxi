@@ -111,7 +111,7 @@ def fill_blocks(Py_ssize_t row_bytes, names, Py_ssize_t room):
     return [*ends, len(names)] if taken else ends
 
 
-def join_items(Py_ssize_t row_bytes, list names, bytes rows):
+def join_items(Py_ssize_t row_bytes, list names not None, bytes rows not None):
     cdef Py_ssize_t place
     return [name + b"\0" + rows[place * row_bytes : (place + 1) * row_bytes] for place, name in enumerate(names)]
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+from real_nodes.cluster import eventually
 
 import rewind
 from rewind import NewEvent
@@ -70,6 +71,7 @@ def test_a_group_is_shown_by_partition_with_its_members(run: Run, store: rewind.
     store.append("a", [NewEvent("T", b"")] * 3)
     with store.group("mailer") as group:
         next(group).ack()
+        eventually(lambda: store.group_status("mailer").lag == 2, "the acknowledgement is stored")
         (shown,) = lines(run("--json", "group", "show", "mailer"))
         text = run("group", "show", "mailer").stdout
     (left,) = lines(run("--json", "group", "show", "mailer"))

@@ -1,4 +1,5 @@
 # cython: language_level=3, boundscheck=True, nonecheck=True, initializedcheck=True, infer_types=True, auto_pickle=False
+# cython: allow_none_for_extension_args=False
 """Native implementations of Python functions; see `rewind_cluster.fast`. Each is documented at its Python reference.
 
 `expect(condition)` is no assertion. It raises `Unusual`, which leaves the input to the Python reference.

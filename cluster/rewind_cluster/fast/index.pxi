@@ -17,7 +17,7 @@ cdef inline uint64_t filter_bits(uint64_t checksum) noexcept:
     return bit << (places >> 58) | bit << (places >> 52 & 63) | bit << (places >> 46 & 63) | bit << (places >> 40 & 63)
 
 
-def set_bits(uint64_t[::1] words not None, names):
+def set_bits(uint64_t[::1] words, names):
     cdef uint64_t count = len(words), checksum
     for checksum in [crc32(name) for name in names]:  # Computed first, so that the cache misses overlap.
         words[filter_number(checksum) % count] |= filter_bits(checksum)
@@ -111,7 +111,7 @@ def fill_blocks(Py_ssize_t row_bytes, names, Py_ssize_t room):
     return [*ends, len(names)] if taken else ends
 
 
-def join_items(Py_ssize_t row_bytes, list names not None, bytes rows not None):
+def join_items(Py_ssize_t row_bytes, list names, bytes rows):
     cdef Py_ssize_t place
     return [name + b"\0" + rows[place * row_bytes : (place + 1) * row_bytes] for place, name in enumerate(names)]
 

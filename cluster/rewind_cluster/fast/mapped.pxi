@@ -76,7 +76,7 @@ cdef class MappedTrees:
     cdef const uint8_t[::1] file
     cdef uint64_t page_bytes, page_count
 
-    def __cinit__(self, const uint8_t[::1] file not None, uint64_t page_bytes):
+    def __cinit__(self, const uint8_t[::1] file, uint64_t page_bytes):
         self.file, self.page_bytes, self.page_count = file, page_bytes, len(file) // page_bytes
 
     cpdef list values(self, uint64_t root, bytes key, Py_ssize_t count):
@@ -88,7 +88,7 @@ cdef class MappedTrees:
             return None
         return found if len(found) == count else None
 
-    def floor(self, uint64_t root, bytes key not None):
+    def floor(self, uint64_t root, bytes key):
         """Return the pair with the greatest key at or below `key`, or None to leave it to LMDB.
 
         The table's last pair is left to LMDB too, because rows may have been appended after it since the commit.

@@ -91,7 +91,7 @@ cdef class FilterWords:
 
     cdef const uint64_t[::1] words
 
-    def __cinit__(self, const uint64_t[::1] words not None):
+    def __cinit__(self, const uint64_t[::1] words):
         self.words = words
 
     cdef bint may_hold(self, uint64_t checksum) except -1:
@@ -135,7 +135,7 @@ cdef class RangeBuilder:
     cdef bint skips
     cdef uint64_t body_max
 
-    def __cinit__(self, EntryCursor entry not None, open_frame, tuple erased, read):
+    def __cinit__(self, EntryCursor entry, open_frame, tuple erased, read):
         self.open_frame = open_frame
         limits, selection = read.limits, read.selection
         self.entry, self.found, self.context, self.reverse = entry, read.found, read.context, read.reverse

@@ -60,7 +60,7 @@ cdef class Decoder:
     cdef uint64_t position, timestamp  # those of the current row of a range
     cdef Py_ssize_t offsets_at  # 0 if that row has no offsets
 
-    def __cinit__(self, Event, Py_ssize_t partition, bytes frame not None, bint reverse):
+    def __cinit__(self, Event, Py_ssize_t partition, bytes frame, bint reverse):
         self.Event, self.partition, self.reverse = Event, partition, reverse
         self.walk, self.events, self.decoded = new_walk(frame), EventCursor(), []
         self.offsets, self.parts = new_walk(frame), PartCursor()

@@ -30,7 +30,7 @@ cdef class BlockCursor:
     cdef Py_ssize_t start, stop  # The stream's rows are `value[start:stop]`.
     cdef bint may_continue  # No later name follows them in this block.
 
-    def __cinit__(self, engine, table, bytes name not None):
+    def __cinit__(self, engine, table, bytes name):
         self.engine, self.table, self.name = engine, table, name
 
     cdef int seek(self, bytes segment, version) except -1:

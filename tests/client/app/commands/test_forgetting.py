@@ -161,6 +161,30 @@ def test_an_erased_event_may_have_named_the_owner(store):
         commands(store).forget("customer:8")
 
 
+def test_a_truncated_event_may_have_named_the_owner(store):
+    write(store, "a", Placed(7), Shipped("Elm"), Referred(8), Shipped("Oak"))
+    store.truncate_stream("a", 2)
+    orders, before = commands(store), stored(store)
+
+    with pytest.raises(InvalidArgument, match=r"event 2 .* another person.*skip=\['a'\]"):
+        orders.forget("customer:8")
+
+    assert stored(store) == before
+    store.erase_fields("a", [4], ["address"])
+    assert orders.forget("customer:8", skip=["a"]) == {}
+    assert ("Elm" in stored(store), "Oak" in stored(store)) == (True, False)
+
+
+def test_a_stream_that_names_its_owner_after_a_truncation_or_begins_again_is_forgotten(store):
+    write(store, "a", Placed(7), Referred(7), Shipped("Elm"))
+    store.truncate_stream("a", 2)
+    write(store, "b", Placed(8))
+    store.delete_stream("b")
+    write(store, "b", Shipped("Elm"), Referred(7))
+
+    assert matched(commands(store).forget("customer:7")) == {"a": {"address": 1}, "b": {"address": 1}}
+
+
 def test_a_skipped_type_names_its_owner_in_its_json_or_its_tags(store):
     write(store, "a", NewEvent("Gone", b'{"customer":7,"phone":"1"}'), Shipped("Elm"))
     write(store, "b", NewEvent("Gone", b'{"id":7,"phone":"1"}', tags=["customer:7"]))

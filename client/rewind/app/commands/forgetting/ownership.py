@@ -5,7 +5,8 @@ person in that attribute of its object, or in that key of its JSON, which its cl
 not stored names nobody, whatever default it is read with.
 
 A field whose owner is in the event's object belongs to that person. A field whose owner is not belongs to the person in
-the stream's other events. If that may be one of several, `plan` refuses to erase it.
+the stream's other events. If that may be one of several, `plan` refuses to erase it. So it does if the stream's start
+is gone and no earlier event names anybody, because a later event may name a new owner.
 """
 
 import re
@@ -23,6 +24,7 @@ from rewind.app.codec.view import CodecView
 from rewind.app.commands.forgetting.spelling import check_own_text
 from rewind.errors import InvalidArgument
 from rewind.events import Event
+from rewind_cluster.deletion.requests import Tombstone
 
 UNKNOWN_PERSON = ""  # stands for the tag of a person whose ID is missing, erased or unreadable
 NOT_DECODED = object()  # stands for the object of an event whose class has no owner
@@ -174,19 +176,25 @@ class StreamOwners:
         self._ownership = ownership
         self._in_stream: defaultdict[str, set[str]] = defaultdict(set)  # by owner, all whom the stream names
         self._inherited: dict[str, int] = {}  # by owner, how many those were when an event first lacked it
+        self._named: set[str] = set()  # the owners that have named somebody so far in this reading
+        self._has_start: bool | None = None  # None before the first event of a reading
 
     def candidates_in(self, event: Event, value: object) -> dict[str, Collection[str]]:
         """Return who each owner of an event's personal fields may be. `value` is the result of `Ownership.read`."""
         anywhere, in_object, other_candidates = self._ownership.owners_in(event, value)
+        if self._has_start is None:
+            self._has_start = event.version == 1 or event.type == Tombstone.DELETED
         for owner, tags in anywhere.items():
             self._in_stream[owner].update(tags)
+            if tags:
+                self._named.add(owner)
         candidates: dict[str, Collection[str]] = {}
         for owner in self._ownership.owners.get(event.type, ()):
             if owner in in_object:
                 candidates[owner] = in_object[owner]
                 continue
             in_stream, others = self._in_stream[owner], other_candidates.get(owner, set())
-            is_explained = others <= in_stream - {UNKNOWN_PERSON}
+            is_explained = others <= in_stream - {UNKNOWN_PERSON} and (self._has_start or owner in self._named)
             candidates[owner] = in_stream if is_explained else {*in_stream, *others, UNKNOWN_PERSON}
             self._inherited.setdefault(owner, len(in_stream))
         return candidates
@@ -194,6 +202,7 @@ class StreamOwners:
     def finish_reading(self) -> bool:
         """Return whether all results were final. They were not if a later event has named another person."""
         inherited, self._inherited = self._inherited, {}
+        self._named, self._has_start = set(), None
         return all(count == len(self._in_stream[owner]) for owner, count in inherited.items())
 
 

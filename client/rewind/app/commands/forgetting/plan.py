@@ -69,7 +69,7 @@ class Planner:
         if unclear := [field for field in fields if not self._persons.issuperset(candidates[owners[field]])]:
             raise InvalidArgument(
                 f"{', '.join(unclear)} in event {event.version} of stream {event.stream!r} may belong to another "
-                "person, because the stream names several, or an event's owner is missing or erased: use "
+                "person, because the stream names several, or an event's owner is missing, erased or truncated: use "
                 f"store.erase_fields for that stream, and repeat this call with skip={[event.stream]!r}"
             )
         if len(fields) > FIELDS_MAX:

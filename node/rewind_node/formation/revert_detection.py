@@ -142,8 +142,10 @@ class RevertDetector:
         state = self._state
         if report.writes is None:
             self._counts.forget(sender.id)
-        elif report.state != OUTDATED and not state.storage_exhausted:
-            self._counts.witness(WitnessedCount(state.cluster_id, sender.id, sender.peer_address, report.writes))
+        elif not state.storage_exhausted:
+            self._counts.witness_replicas(state.cluster_id, sender.id, report)
+            if report.state != OUTDATED:
+                self._counts.witness(WitnessedCount(state.cluster_id, sender.id, sender.peer_address, report.writes))
 
     def witnessed_at(self, address: str) -> list[WitnessedCount]:
         """Return the counts for a hello, whose receiver is not known yet."""

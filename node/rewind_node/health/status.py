@@ -13,7 +13,7 @@ from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.layout import Layout
 from rewind_cluster.protocol.nodes import NodeInfo
-from rewind_cluster.protocol.peer_messages import ActivityReport, PeerStatus, ReplicaReport
+from rewind_cluster.protocol.peer_messages import ActivityReport, ReplicaReport
 from rewind_cluster.status import ActivityStatus, NodeStatus, PartitionStatus, ReplicaStatus, Status
 from rewind_node.access.overview import key_attention, key_status, security_lines
 from rewind_node.health.attention import (
@@ -43,6 +43,7 @@ from rewind_node.state import State
 from rewind_node.state.catch_up import CatchUpProgress
 from rewind_node.state.history import Observed
 from rewind_node.state.in_sync import FRESH_US
+from rewind_node.state.write_counts import keeps_data
 
 Reports = Mapping[str, PeerReport]  # by node ID
 
@@ -211,7 +212,7 @@ def _nodes(state: State, reports: Reports, reported: Mapping[int, _PartitionRepo
                 "labels": dict(info.labels),
                 "reasons": fresh.reasons if fresh else None,
                 "warnings": fresh.warnings if fresh else None,
-                "keeps_data": last is not None and _keeps_data(last.status),
+                "keeps_data": keeps_data(last.status) if last else info.id in state.write_counts.stopped,
                 "unheard": sorted(fresh.unheard) if fresh else None,
                 # `clocks` knows this node by the empty ID.
                 "clock_ahead_ms": state.clocks.ahead_us("" if info.id == state.me.id else info.id) // 1000,
@@ -229,10 +230,6 @@ def _nodes(state: State, reports: Reports, reported: Mapping[int, _PartitionRepo
             }
         )
     return rows
-
-
-def _keeps_data(last: PeerStatus) -> bool:
-    return any(row.stopped for row in last.replicas) and not last.discard_has_failed
 
 
 def _node_state(state: State, node: str, reports: Reports) -> str:

@@ -11,13 +11,14 @@ start, and whenever a connection drops, because a snapshot may include the machi
 import msgspec
 from msgspec.structs import replace
 
-from rewind_cluster.protocol.peer_messages import WitnessedCount, WriteCount
+from rewind_cluster.protocol.peer_messages import PeerStatus, WitnessedCount, WriteCount
 from rewind_node.state.commit_indexes import COMMITS_KEY
 from rewind_node.storage.log.node_records import delete_records, may_hide_rows, put_record, read_record, read_records
 from rewind_node.storage.log.store import Store
 
 HISTORY_KEY = "write-counts"
 WITNESSED_PREFIX = "witnessed:"
+STOPPED_PREFIX = "stopped:"
 OUTDATED_KEY = "outdated"
 RUNS_MAX = 100  # They are written each second, as 2.5 KB. Only a witness that has missed as many runs is of no use.
 
@@ -66,7 +67,7 @@ class Outdated(msgspec.Struct, frozen=True, array_like=True):
 
 
 class WriteCounts:
-    """This node's history, and the counts that it has witnessed in its cluster. The caller commits all changes."""
+    """This node's history, and what it has witnessed in its cluster. The caller commits all changes."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -74,12 +75,15 @@ class WriteCounts:
         self.history = history or History(adopts=may_hide_rows(store))
         self.durable = self.history.newest  # Only this may be reported.
         self.witnessed: dict[str, WitnessedCount] = {}  # by node ID
+        self.stopped: set[str] = set()  # the IDs of the members for whose last report `keeps_data` was true
         self.outdated: Outdated | None = None
 
     def enter_cluster(self, cluster_id: str) -> None:
         """Load the rows of a cluster. Those of an earlier one are void, because a recovery accepts outdated logs."""
         rows = read_records(self._store, WITNESSED_PREFIX, WitnessedCount)
         self.witnessed = {row.node_id: row for row in rows if row.cluster_id == cluster_id}
+        stopped = read_records(self._store, STOPPED_PREFIX, tuple[str, str])
+        self.stopped = {node_id for cluster, node_id in stopped if cluster == cluster_id}
         mark = read_record(self._store, OUTDATED_KEY, Outdated)
         self.outdated = mark if mark is not None and mark.cluster_id == cluster_id else None
 
@@ -100,15 +104,34 @@ class WriteCounts:
             self.witnessed[row.node_id] = row
             put_record(self._store, WITNESSED_PREFIX + row.node_id, row)
 
+    def witness_replicas(self, cluster_id: str, node_id: str, report: PeerStatus) -> None:
+        """Record whether another node has stopped replicas, so that a restart while it is down does not hide them."""
+        if not keeps_data(report):
+            self._forget_stopped(node_id)
+        elif node_id not in self.stopped:
+            self.stopped.add(node_id)
+            put_record(self._store, STOPPED_PREFIX + node_id, (cluster_id, node_id))
+
+    def _forget_stopped(self, node_id: str) -> None:
+        if node_id in self.stopped:
+            self.stopped.remove(node_id)
+            delete_records(self._store, STOPPED_PREFIX + node_id)
+
     def forget(self, node_id: str) -> None:
-        """Forget another node's count."""
+        """Forget another node's count and stopped replicas."""
+        self._forget_stopped(node_id)
         if self.witnessed.pop(node_id, None) is not None:
             delete_records(self._store, WITNESSED_PREFIX + node_id)
 
 
+def keeps_data(report: PeerStatus) -> bool:
+    """Return whether a node has stopped replicas after a revert, which may have the only copy of some events."""
+    return any(row.stopped for row in report.replicas) and not report.discard_has_failed
+
+
 def forget_witnessing(store: Store) -> None:
     """Delete the witnessed counts and all marks, which a program before 0.8.0 has not kept up to date."""
-    for prefix in WITNESSED_PREFIX, OUTDATED_KEY, COMMITS_KEY:
+    for prefix in WITNESSED_PREFIX, STOPPED_PREFIX, OUTDATED_KEY, COMMITS_KEY:
         delete_records(store, prefix)
 
 

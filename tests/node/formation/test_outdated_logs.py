@@ -93,7 +93,7 @@ def test_a_newer_disk_that_is_put_in_after_its_snapshot_has_run_is_kept(cluster,
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fixed_leaders")
-def test_a_node_that_keeps_its_data_can_be_removed_only_after_the_others_have_restarted(cluster):
+def test_a_node_that_keeps_its_data_goes_only_when_an_empty_node_takes_its_name(cluster):
     def ask(verb, **arguments):
         leader, client = cluster.await_leader(CONTROL), cluster.client(f"operator-{cluster.now_us}")
         client.hello(leader)
@@ -106,16 +106,21 @@ def test_a_node_that_keeps_its_data_can_be_removed_only_after_the_others_have_re
     cluster.hosts[1].crash()
     cluster.turns(4000)
     refusals.append(ask("node remove"))
-
-    assert all("n2 cannot go: it has stopped replicas" in str(each) for each in refusals)
-    assert "keep its disk, and start it" in str(status(cluster.hosts[0].state)["attention"])
-
     for host in filter(lambda host: host.node, cluster.hosts):
         host.crash(), host.start()
         cluster.turns(3000)
+    refusals.append(ask("node remove"))
+
+    assert all("n2 cannot go: it has stopped replicas" in str(each) for each in refusals)
+    assert "keep its disk, and start it" in str(status(cluster.hosts[0].state)["attention"])
+    assert "n2 has stopped replicas" in str(keep_reasons(cluster.hosts[0], "n2"))
+
+    cluster.add_host("n2").start()  # at another address
+    becomes_well(cluster)
 
     assert isinstance(ask("node remove"), OperateDone)
     becomes_well(cluster)
+    cluster.until(lambda: not cluster.hosts[0].state.write_counts.stopped)
     assert cluster.client().read("order-1") == ["common", "second-0"]
 
 

@@ -30,7 +30,7 @@ from rewind_node.partition import repair
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.repair import Repair
 from rewind_node.placement.replica_lifecycle import ReplicaDeletion
-from rewind_node.state.write_counts import History
+from rewind_node.state.write_counts import History, WriteCounts
 
 DETECTION, DIVERGED = "node/formation/test_revert_detection.py", "node/partition/test_diverged_logs.py"
 OUTDATED, READERS = "node/formation/test_outdated_logs.py", "node/partition/test_lost_events.py"
@@ -427,6 +427,13 @@ PLANTS = (
         1,
         Returns(_reported_within, value=True),
     ),
+    _plant(
+        "stopped replicas forgotten at a restart",
+        "a witness does not store that a member has stopped replicas",
+        "while that member is down, `status --without` gives up the only copy",
+        1,
+        Returns(WriteCounts.witness_replicas),
+    ),
 )
 
 
@@ -460,6 +467,10 @@ SHOWN_BY_TEST = {
     "no wait for witnesses": (DETECTION, "test_a_starting_node_waits_for_a_witness_that_is_slow_to_answer"),
     "hello without the witnessed count": (DETECTION, "test_a_witness_that_cannot_be_dialled_is_heard_by_its_hello"),
     "one run for each process": (DETECTION, "test_a_node_that_goes_back_with_its_memory_begins_another_run"),
+    "stopped replicas forgotten at a restart": (
+        OUTDATED,
+        "test_a_node_that_keeps_its_data_goes_only_when_an_empty_node_takes_its_name",
+    ),
     "witnessed counts outlast a rollback": (
         DETECTION,
         "test_a_node_that_has_caught_up_under_an_older_program_is_sound_at_the_next_upgrade",

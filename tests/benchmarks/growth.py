@@ -337,7 +337,7 @@ def _has_applied_all(cluster: LocalCluster, node: LocalNode) -> bool:
 
 
 class Axis(NamedTuple):
-    """What grows, the smaller of its two sizes, and the function that measures a size."""
+    """The quantity that grows, the smaller of its two sizes, and the function that measures a size."""
 
     what: str
     size: int

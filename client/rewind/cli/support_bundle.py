@@ -46,7 +46,7 @@ LOCAL_ADDRESS = re.compile(r"(127\.[\d.]+|localhost|\[::1\]):\d+")
 
 @dataclass(slots=True)
 class _Node:
-    """What one node has answered. `row` is its row in the cluster's status, and `missing` says what it has not."""
+    """One node's answers. `row` is its row in the cluster's status, and `missing` says which it has not given."""
 
     row: Mapping[str, Any]
     status: Status | None = None

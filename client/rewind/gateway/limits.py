@@ -79,7 +79,7 @@ class Quota:
 
 @dataclass(slots=True)
 class _Share:
-    """What one request has of a quota. A generator would take three times as long."""
+    """One request's share of a quota. A generator would take three times as long."""
 
     quota: Quota
     taken: int = 0

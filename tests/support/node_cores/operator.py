@@ -1,4 +1,4 @@
-"""What an operator does to a cluster of node cores: commands, and the runbook's "A node has lost its data"."""
+"""An operator's actions on a cluster of node cores: commands, and the runbook's "A node has lost its data"."""
 
 from node_cores.cluster import Cluster, Host
 from rewind.cli.needed_data import reasons_to_keep

@@ -98,7 +98,7 @@ class VolumeHost(Host):
 
 @dataclass(frozen=True)
 class Plan:
-    """What a run does. `percent_full` is 100 if appends go on until they are refused."""
+    """The parameters of a run. `percent_full` is 100 if appends go on until they are refused."""
 
     nodes: int = 1
     sizes: tuple[int, int] = (1400, 1400)  # of the events

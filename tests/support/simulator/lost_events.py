@@ -25,7 +25,7 @@ Reader = SubscriptionState | LocalMember
 
 
 class Readers:
-    """What the readers of a run have received. `findings` holds the first false alarm."""
+    """The events that the readers of a run have received. `findings` holds the first false alarm."""
 
     def __init__(self, world: World) -> None:
         self.findings: list[Finding] = []

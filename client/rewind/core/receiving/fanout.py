@@ -87,7 +87,7 @@ class ReadBudget:
 
 
 class SubscriberState(Enum):
-    """What a subscriber waits for."""
+    """The condition that a subscriber waits for."""
 
     PAUSED = auto()  # for its consumer to free half of its window
     CATCHING_UP = auto()  # for its next step, an answer, or the feed

@@ -1,1 +1,1 @@
-"""What all of storage shares: the interface of tables, the layout of their rows, and errors."""
+"""Code that all of storage uses: the interface of tables, the layout of their rows, and errors."""

@@ -112,7 +112,7 @@ class _Draft(LmdbWriter):
         info, page_bytes = self._environment.info(), self._environment.stat()["psize"]
         map_bytes = (info["last_pgno"] + next_bytes // page_bytes) * page_bytes + MAP_ROOM_BYTES
         if unmap or map_bytes - info["map_size"] > MAP_ROOM_BYTES // 2:
-            self._environment.set_mapsize(map_bytes)  # LMDB maps the file anew, even if the size is the same.
+            self._environment.set_mapsize(map_bytes)  # LMDB maps the file again, even if the size is the same.
         self._begin()
 
     def finish(self) -> None:

@@ -175,6 +175,15 @@ def test_a_truncated_event_may_have_named_the_owner(store):
     assert ("Elm" in stored(store), "Oak" in stored(store)) == (True, False)
 
 
+def test_an_imported_stream_shows_its_truncation_only_by_a_later_tombstone(store):
+    write(store, "a", Shipped("Elm"), Referred(8), NewEvent("$truncated", b'{"before":2}'))
+    write(store, "b", Referred(9), Shipped("Oak"), NewEvent("$truncated", b'{"before":2}'))
+
+    with pytest.raises(InvalidArgument, match="another person"):
+        commands(store).forget("customer:8")
+    assert list(commands(store).forget("customer:9")) == ["b"]
+
+
 def test_a_stream_that_names_its_owner_after_a_truncation_or_begins_again_is_forgotten(store):
     write(store, "a", Placed(7), Referred(7), Shipped("Elm"))
     store.truncate_stream("a", 2)

@@ -177,13 +177,16 @@ class StreamOwners:
         self._in_stream: defaultdict[str, set[str]] = defaultdict(set)  # by owner, all whom the stream names
         self._inherited: dict[str, int] = {}  # by owner, how many those were when an event first lacked it
         self._named: set[str] = set()  # the owners that have named somebody so far in this reading
-        self._has_start: bool | None = None  # None before the first event of a reading
+        self._is_first = True
+        self._lacks_start = False  # If that is found too late for an event, so is its owner, which repeats the reading.
 
     def candidates_in(self, event: Event, value: object) -> dict[str, Collection[str]]:
         """Return who each owner of an event's personal fields may be. `value` is the result of `Ownership.read`."""
         anywhere, in_object, other_candidates = self._ownership.owners_in(event, value)
-        if self._has_start is None:
-            self._has_start = event.version == 1 or event.type == Tombstone.DELETED
+        begins_late = self._is_first and event.version > 1 and event.type != Tombstone.DELETED
+        self._is_first = False
+        if begins_late or event.type == Tombstone.TRUNCATED:  # An imported stream begins at 1, and has a tombstone.
+            self._lacks_start = True
         for owner, tags in anywhere.items():
             self._in_stream[owner].update(tags)
             if tags:
@@ -194,7 +197,7 @@ class StreamOwners:
                 candidates[owner] = in_object[owner]
                 continue
             in_stream, others = self._in_stream[owner], other_candidates.get(owner, set())
-            is_explained = others <= in_stream - {UNKNOWN_PERSON} and (self._has_start or owner in self._named)
+            is_explained = others <= in_stream - {UNKNOWN_PERSON} and (owner in self._named or not self._lacks_start)
             candidates[owner] = in_stream if is_explained else {*in_stream, *others, UNKNOWN_PERSON}
             self._inherited.setdefault(owner, len(in_stream))
         return candidates
@@ -202,7 +205,7 @@ class StreamOwners:
     def finish_reading(self) -> bool:
         """Return whether all results were final. They were not if a later event has named another person."""
         inherited, self._inherited = self._inherited, {}
-        self._named, self._has_start = set(), None
+        self._named.clear()
         return all(count == len(self._in_stream[owner]) for owner, count in inherited.items())
 
 

@@ -237,7 +237,7 @@ def _not_up(row: NodeStatus, *, places_replicas: bool) -> str:
     line = f"{'the former' if row['former'] else 'node'} {row['name']} at {row['address']} is {row['state']}"
     if row["state"] == "unresponsive":
         return f"{line}: it accepts connections, but sends no reports; see its log, and whether it can dial the others"
-    if row["keeps_data"]:
+    if row["keeps_data"] and row["state"] == "down":
         return f"{line}, and had stopped replicas after a revert: keep its disk, and start it"
     if places_replicas and row["state"] == "down" and row["replicas"] == 0 and not row["former"]:
         return f"{line}, and has no replicas: start it, or run: rewind node remove {row['name']}"

@@ -103,6 +103,7 @@ def test_a_node_that_keeps_its_data_goes_only_when_an_empty_node_takes_its_name(
     cluster.add_host("n4").start()
     cluster.turns(3000)
     refusals = [ask("node remove"), ask("node replace", successor="n4")]
+    assert "and start it" not in str(status(cluster.hosts[0].state)["attention"])
     cluster.hosts[1].crash()
     cluster.turns(4000)
     refusals.append(ask("node remove"))

@@ -186,6 +186,20 @@ def a_holder_returns(cluster):
     return shows(n3, "status with two histories")
 
 
+def test_a_cluster_whose_holder_is_lost_is_recovered_with_the_second_history(cluster):
+    n1, n2, n3 = cluster.nodes
+    words = a_holder_returns(cluster)
+    cluster.stop()
+    shutil.rmtree(n1.directory)
+
+    for node in n2, n3:
+        run_script(script("reverted: recover", cluster, node, **words).rstrip() + " --lost n1")
+    cluster.nodes.remove(n1)  # which takes it out of the seeds
+    cluster.serve()
+
+    assert stored(cluster) == ("Old", "Second")
+
+
 def a_newer_disk_is_put_in(cluster):
     """Let all nodes go back and run on, and then give n1 its newer disk. All stop, so none is known to diverge."""
     n1, _, n3 = cluster.nodes
@@ -195,7 +209,10 @@ def a_newer_disk_is_put_in(cluster):
     shutil.rmtree(n1.directory)
     n1.directory.with_suffix(".newer").rename(n1.directory)
     cluster.start_node(n1)
-    eventually(lambda: str(cluster.status_of(n3)).count("--snapshot-time") >= 3, "all nodes are outdated")
+    eventually(
+        lambda: str((cluster.status_of(n3) or {}).get("attention")).count("--snapshot-time") >= 3,
+        "all nodes are outdated",
+    )
     return named_values(" ".join(cluster.status_of(n3)["attention"]))
 
 

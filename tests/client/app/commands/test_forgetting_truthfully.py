@@ -89,7 +89,7 @@ def stored(store):
 
 def holder(annotation, base=Camel):
     if base is Camel:
-        return create_model("Moved", __base__=Camel, customer=int, home=annotation)
+        return create_model("Moved", __base__=Camel, customer=(int, ...), home=(annotation, ...))
     return msgspec.defstruct("Moved", [("customer", int), ("home", annotation)])
 
 
@@ -390,7 +390,7 @@ def test_a_key_that_also_holds_another_persons_field_is_refused(store):
     def item(at):
         return str, pydantic.Field("", validation_alias=pydantic.AliasPath("names", at))
 
-    cls = create_model("Paired", customer=int, recipient=int, name=item(0), address=item(1))
+    cls = create_model("Paired", customer=(int, ...), recipient=(int, ...), name=item(0), address=item(1))
     personal = {cls: {"name": "customer", "address": "recipient"}}
     codec = Codec(cls, tags=TAGS | {"recipient": "customer"}, personal=personal)
     write(store, "Paired", {"customer": 8, "recipient": 7, "names": ["Bob", "Elm"]})

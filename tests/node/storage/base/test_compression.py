@@ -48,7 +48,7 @@ store.commit()
 
 
 @pytest.fixture
-def store(store):
+def store(store, machine):  # noqa: ARG001 - pytest 8 finds its parameters only if it is named here
     store.set_compression(is_on=True)
     return store
 

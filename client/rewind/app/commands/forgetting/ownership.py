@@ -178,7 +178,8 @@ class StreamOwners:
         self._inherited: dict[str, int] = {}  # by owner, how many those were when an event first lacked it
         self._named: set[str] = set()  # the owners that have named somebody so far in this reading
         self._is_first = True
-        self._lacks_start = False  # If that is found too late for an event, so is its owner, which repeats the reading.
+        # It may be set late. But a stream that names an owner only after an event is read again anyway.
+        self._lacks_start = False
 
     def candidates_in(self, event: Event, value: object) -> dict[str, Collection[str]]:
         """Return who each owner of an event's personal fields may be. `value` is the result of `Ownership.read`."""

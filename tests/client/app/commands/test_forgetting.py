@@ -175,6 +175,15 @@ def test_a_truncated_event_may_have_named_the_owner(store):
     assert ("Elm" in stored(store), "Oak" in stored(store)) == (True, False)
 
 
+def test_an_expired_event_leaves_no_tombstone_and_may_have_named_the_owner(store, monkeypatch):
+    write(store, "a", Placed(7), Shipped("Elm"), Referred(8))
+    read = rewind.Store.read
+    monkeypatch.setattr(rewind.Store, "read", lambda self, stream, **_: read(self, stream, after=1))  # as if expired
+
+    with pytest.raises(InvalidArgument, match="another person"):
+        commands(store).forget("customer:8")
+
+
 def test_an_imported_stream_shows_its_truncation_only_by_a_later_tombstone(store):
     write(store, "a", Shipped("Elm"), Referred(8), NewEvent("$truncated", b'{"before":2}'))
     write(store, "b", Referred(9), Shipped("Oak"), NewEvent("$truncated", b'{"before":2}'))

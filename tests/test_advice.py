@@ -7,6 +7,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from manual import headings
 
 ROOT = Path(__file__).parents[1]
 PACKAGES = ("client/rewind", "cluster/rewind_cluster", "node/rewind_node")
@@ -75,10 +76,6 @@ def test_only_harmless_messages_speak_of_emptying_or_removing():
 @pytest.mark.slow
 def test_each_section_that_a_message_names_exists():
     named = {found for _, text in messages() for found in re.findall(r'"([^"]+)" in the (runbook|manual)', text)}
-
-    def headings(pattern):
-        pages = (page.read_text("utf-8") for page in (ROOT / "docs").rglob(pattern))
-        return {heading for page in pages for heading in re.findall(r"^#+ ([^,\n]+)", page, re.MULTILINE)}
 
     known = {"runbook": headings("runbook.md"), "manual": headings("*.md")}
     assert len(named) > 5

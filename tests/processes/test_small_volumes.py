@@ -143,6 +143,34 @@ def test_the_index_rows_of_long_names_leave_room_for_a_deletion(filled):
 # Disks that differ.
 
 
+def leave_followers_free(run, mib):
+    run.leave_free(mib, *(host for host in run.members if host is not run.cluster.leader(1)))
+    run.cluster.turns(2000)  # until they have reported that
+
+
+def test_a_leader_with_room_refuses_an_append_that_would_exhaust_its_followers(filled):
+    with filled(nodes=3, sizes=LARGE, batch=20, percent_full=0) as run:
+        leave_followers_free(run, 8.5)
+
+        assert not run.append_to(1, 72)
+        assert run.append_to(1, 1)
+
+        run.check_that_deleting_all_makes_room()
+
+
+def test_a_leader_with_room_refuses_tombstones_before_they_exhaust_its_followers(filled):
+    with filled(nodes=3, sizes=LARGE, batch=20, percent_full=0) as run:
+        leave_followers_free(run, 2.6)
+        count = 0
+
+        while run.delete_from(Random(count).randbytes(110).hex(), DeletionRequest(Tombstone.DELETED)):
+            count += 1
+
+        assert count > 100
+        assert not any(host.state.storage_exhausted for host in run.members)
+        run.check_that_deleting_all_makes_room()
+
+
 @pytest.mark.parametrize("file_system", ["tmpfs", *long_only("ext4", "xfs")])
 def test_a_follower_that_appends_have_filled_keeps_its_headroom_and_survives_the_last_byte(filled, file_system):
     with filled(nodes=3, sizes=LARGE, more_mib=(20, 20), file_system=file_system) as run:

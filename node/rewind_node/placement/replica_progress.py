@@ -1,6 +1,6 @@
 """Replica progress as a leader sees it: which replicas are responsive, caught up and electable."""
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from rewind_cluster.raft.membership import Membership
 from rewind_cluster.raft.messages import ReplicaId
@@ -10,6 +10,7 @@ from rewind_cluster.raft.quorum import majority
 from rewind_cluster.raft.raft import Raft
 from rewind_node.partition.replica import Replica
 from rewind_node.state import State
+from rewind_node.storage.base.disk_reserve import DiskSpace
 
 CAUGHT_UP_LAG_MAX = 100  # in entries: a deferred follower (see `_has_log`) may lag this much until the next heartbeat
 
@@ -101,10 +102,22 @@ def has_space(state: State, replica: Replica) -> bool:
     """Return whether, as far as is known, this node and a majority of a partition's voters have disk space."""
     if state.storage_full or replica.raft.quorum_full():
         return False
-    if not state.peers.full:
-        return True
+    return not state.peers.full or _has_majority_without(state, replica, state.peers.full)
+
+
+def followers_allow(state: State, replica: Replica, allows: Callable[[DiskSpace], bool]) -> bool:
+    """Return whether enough followers for a majority have reported disk space that `allows` a write.
+
+    The leader must decide this. If the followers refused the entry, no deletion behind it could commit.
+    """
+    spaces = {node: report.status.space for node, report in state.peers.reports.items()}
+    full = {node for node, space in spaces.items() if space and not allows(DiskSpace(*space))}
+    return _has_majority_without(state, replica, full)
+
+
+def _has_majority_without(state: State, replica: Replica, full_nodes: Collection[str]) -> bool:
     members = replica.raft.membership
-    with_space = {voter for voter in members.voters if members.members[voter].node not in state.peers.full}
+    with_space = {voter for voter in members.voters if members.members[voter].node not in full_nodes}
     if len(with_space) < len(members.voters):
         # In place of a voter that is down, a full one would have to store the events. Once it refused one, no deletion
         # and no change of members could commit.

@@ -20,6 +20,7 @@ DISK_RESERVE_BYTES_MAX = 256 << 20
 # its file a little even so: pages that the last commit has freed are not reusable yet.
 GROWTH_SHARE = 8
 EXHAUSTED_SHARE = 6  # Deletions stop at a sixth of the reserve: after events, and while free pages still count.
+SMALL_WRITE_BYTES = DISK_RESERVE_BYTES_MIN // 4  # Any disk that is above its reserve allows this much growth.
 UNMEASURED_BYTES = 2 << 20  # The events in a full journal may need this much, which no reading shows in advance.
 
 
@@ -64,8 +65,16 @@ class DiskSpace:
         It goes that far because an entry that never commits blocks all later ones, including a new leader's first
         entry, and therefore reads. Above the reserve it takes any size, because its leader counts on it.
         """
-        left_bytes = max(self.reserve_bytes // 4, self.reserve_bytes // EXHAUSTED_SHARE + UNMEASURED_BYTES)
-        return not self.is_breached or self.free_bytes - size >= left_bytes
+        return not self.is_breached or self.free_bytes - size >= self._left_by_events
+
+    @property
+    def allows_tombstones_as_follower(self) -> bool:
+        """Whether a leader may count on this node for tombstones. They get half of the room that events have left."""
+        return self.free_bytes >= (self._left_by_events + self.reserve_bytes // EXHAUSTED_SHARE) // 2
+
+    @property
+    def _left_by_events(self) -> int:
+        return max(self.reserve_bytes // 4, self.reserve_bytes // EXHAUSTED_SHARE + UNMEASURED_BYTES)
 
     @property
     def is_exhausted(self) -> bool:

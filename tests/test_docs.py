@@ -1,17 +1,17 @@
-"""The relative links in the project's Markdown files resolve, and the site's menu has every page."""
+"""Links resolve, the menu has every page, captions are file names, and the generated pages are current."""
 
 import re
 from collections import Counter
 from collections.abc import Iterator
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
+import pytest
+from manual import ROOT, block_names, is_shown, pages
 from markdown_it import MarkdownIt
 from markdown_it.tree import SyntaxTreeNode
-
-ROOT = Path(__file__).parents[1]
-TOP_FOLDERS = ("client", "cluster", "deploy", "docs", "node", "tests")  # the root also holds environments and builds
 
 
 @cache
@@ -51,8 +51,7 @@ def is_broken(page: Path, link: str) -> bool:
 
 
 def test_every_relative_link_and_anchor_resolves() -> None:
-    pages = [*ROOT.glob("*.md"), *(page for top in TOP_FOLDERS for page in (ROOT / top).rglob("*.md"))]
-    found = [(page, link) for page in pages if "node_modules" not in page.parts for link in links(page)]
+    found = [(page, link) for page in pages() for link in links(page)]
 
     broken = [f"{page.relative_to(ROOT)}: {link}" for page, link in found if is_broken(page, link)]
 
@@ -62,11 +61,11 @@ def test_every_relative_link_and_anchor_resolves() -> None:
 
 def test_the_menu_has_every_page_once() -> None:
     manual = ROOT / "docs"
-    pages = {page.relative_to(manual).as_posix() for page in manual.rglob("*.md")} - {"README.md"}
+    files = {page.relative_to(manual).as_posix() for page in manual.rglob("*.md")} - {"README.md"}
 
     menu = re.findall(r"\S+\.md$", (manual / "site/mkdocs.yml").read_text("utf-8"), re.MULTILINE)
 
-    assert sorted(page for page in menu if not page.startswith("source/")) == sorted(pages)
+    assert sorted(page for page in menu if not page.startswith("source/")) == sorted(files)
 
 
 def test_missing_files_and_headings_are_found(tmp_path: Path) -> None:
@@ -82,3 +81,31 @@ def test_missing_files_and_headings_are_found(tmp_path: Path) -> None:
     broken = [link for link in links(page) if is_broken(page, link)]
 
     assert broken == ["#gone", "other.md#code", "gone.png", "gone.svg", "gone.md"]
+
+
+def test_each_caption_is_a_file_name():
+    fences = [each.info for page in pages() for each in elements(page) if each.type == "fence"]
+    titles = re.findall(r'title="(.*?)"', "\n".join(fences))
+
+    assert titles
+    assert [title for title in titles if not re.fullmatch(r"[\w/.-]+\.\w+", title)] == []
+
+
+def test_each_name_stands_directly_above_a_block():
+    text = "".join(page.read_text("utf-8") for page in pages())
+
+    assert re.findall(r"^ *<!-- block: (.*?) *-->", text, re.MULTILINE) == block_names("")
+
+
+@pytest.mark.parametrize(
+    ("shown", "is_right"), [("a…\nb\nc\n", True), ("…\nc\n", True), ("a…\n", False), ("a…\nc\n", False)]
+)
+def test_an_ellipsis_hides_lines_only_if_it_stands_alone(shown, is_right):
+    assert is_shown("a 1\nb\nc\n", shown) == is_right
+
+
+def test_the_generated_pages_are_current(monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "docs/site")
+
+    for page, text in import_module("reference").generated_pages().items():
+        assert page.read_text("utf-8") == text, "run `python docs/site/reference.py`"

@@ -26,6 +26,7 @@ HELP_COLUMNS = 88
 IMAGES = {".png", ".svg"}
 # Code is matched too, so that a call such as `handlers[name](event)` is not taken for a link.
 CODE_OR_LINK = re.compile(r"(`+).+?\1|(?<=\]\()(?P<path>[^):#\s]+)(?=[#)])", re.DOTALL)
+BLOCK_NAME = re.compile(r"^ *<!-- block: \S+ -->\n", re.MULTILINE)  # These lines are for the tests.
 NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---\n\n"
 
 
@@ -53,7 +54,7 @@ def as_page(file: Path) -> tuple[str, set[Path]]:
         targets.add(target)
         return posixpath.relpath(site_path(target), posixpath.dirname(site_path(file)) or ".")
 
-    return CODE_OR_LINK.sub(relink, file.read_text("utf-8")), targets
+    return CODE_OR_LINK.sub(relink, BLOCK_NAME.sub("", file.read_text("utf-8"))), targets
 
 
 def gather(pages: Path) -> None:

@@ -2,6 +2,15 @@
 
 Each caller sends its user's secret *key*, with which the gateway opens a *store*, a client of the cluster. A *page* is
 one response with events, and a *chunk* is one reply of a node.
+
+A request beyond a limit is refused with `Overloaded`, or with 413 for its body (also after decompression) and 400 for
+its headers. Reads and checks of new keys instead wait for a turn, until their timeout. At the limit of connections,
+the longest idle one is closed, or the new one waits. A connection is closed when its caller exceeds a time limit, or
+pipelines more than 64 KiB of requests. At most 512 polls wait for events. Workers share one membership if they poll a
+group with the same key, filter, `max_attempts` and `skip_expired`.
+
+At these limits, request bodies add about 300 MiB of memory. `/v1/read` and `/v1/read-all` add 350 MiB each, or more
+with over 128 partitions. Subscribers and groups share `subscribers_bytes`; beyond it they take turns, and miss nothing.
 """
 
 import asyncio

@@ -36,7 +36,8 @@ class Metrics:
         yield f"# HELP {RESPONSES} Responses that the gateway has begun.\n# TYPE {RESPONSES} counter\n"
         for (route, status), count in sorted(self._responses.items()):
             yield f'{RESPONSES}{{route="{route}",status="{status:d}"}} {count}\n'
-        yield f"# HELP {SECONDS} Time from a request's headers to those of its response.\n# TYPE {SECONDS} histogram\n"
+        yield f"# HELP {SECONDS} Time from a request's headers to its response's, except for subscriptions and polls.\n"
+        yield f"# TYPE {SECONDS} histogram\n"
         for route, counts in self._buckets.items():
             for bound, count in zip((*BOUNDS, "+Inf"), accumulate(counts), strict=True):
                 yield f'{SECONDS}_bucket{{route="{route}",le="{bound}"}} {count}\n'

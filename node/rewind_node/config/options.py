@@ -242,9 +242,24 @@ def _option(name: str, parse: Callable[[object], Any], metavar: str, text: str, 
 
 
 OPTIONS = (
-    _option("name", _name, "NAME", "This node's name, unlike any other's in the cluster."),
-    _option("data_dir", _path, "DIR", "Where the data is kept."),
-    _option("seeds", _seeds, "HOST:PORT,…", "Peer addresses of the initial nodes, the same on each of them."),
+    _option(
+        "name",
+        _name,
+        "NAME",
+        "A unique name, best the machine's fully qualified one: 1 to 64 characters of A-Z a-z 0-9 . _ -",
+    ),
+    _option(
+        "data_dir",
+        _path,
+        "DIR",
+        "This node's own directory, on a local disk that honours fsync. LMDB does not support NFS.",
+    ),
+    _option(
+        "seeds",
+        _seeds,
+        "HOST:PORT,…",
+        "Peer addresses of the initial nodes, the same on each of them. A node that joins later names any member.",
+    ),
     _option("listen", _listening, "HOST:PORT", "Where clients are served."),
     _option("peer_listen", _listening, "HOST:PORT", "Where the other nodes are served."),
     _option("http_listen", _listening, "HOST:PORT", "Where health, metrics and the dashboard are served."),
@@ -260,32 +275,55 @@ OPTIONS = (
         "instance",
         _integer(0, INSTANCE_MAX),
         "K",
-        "Be this machine's node K, from 0: NAME-K in DIR/K, with ports 10 * K higher and the label host=NAME.",
+        f"Be this machine's node K, from 0 to {INSTANCE_MAX}: NAME-K in DIR/K, with ports 10 * K higher and the "
+        "label host=NAME.",
     ),
     _option(
         "bootstrap",
         _bootstrap,
         "WHEN",
-        "Whether empty seeds create a cluster: auto (if none dials them within 2 s), immediate, or never.",
+        "Whether empty seeds create a cluster: auto (if none dials them within 2 s), immediate (for tests), or never.",
     ),
     _option(
         "partitions",
         _integer(1, PARTITIONS_MAX),
         "N",
-        "Partitions of a cluster that is bootstrapped now. "
+        f"Partitions of a new cluster, 1 to {PARTITIONS_MAX:,}. A joining node gives the cluster's number or none. "
         f"[default: {DEFAULT_PARTITIONS_MIN}, rounded up to a multiple of the number of seeds]",
     ),
-    _option("replication_factor", _replication_factor, "N", "Copies of each partition, as far as there are nodes."),
     _option(
-        "label", _labels, "KEY=VALUE", "The node's location, as in zone=west; zone= is none. Repeatable.", "labels"
+        "replication_factor",
+        _replication_factor,
+        "N",
+        "Copies of each partition, as far as there are nodes. This is the first value of the setting `replicas`.",
+    ),
+    _option(
+        "label",
+        _labels,
+        "KEY=VALUE",
+        "A failure domain for the setting `spread`, as in zone=west; zone= is none. Repeatable. A variable has "
+        "commas between labels, and the file has label.KEY.",
+        "labels",
     ),
     _option(
         "election_timeout_ms", _integer(*ELECTION_TIMEOUT_MS_RANGE), "MS", "Silence after which a leader is replaced."
     ),
-    _option("heartbeat_ms", _integer(*HEARTBEAT_MS_RANGE), "MS", "How often a leader sends a heartbeat."),
+    _option(
+        "heartbeat_ms",
+        _integer(*HEARTBEAT_MS_RANGE),
+        "MS",
+        "The interval of a leader's heartbeats, less than half of the election timeout.",
+    ),
     _option("log_level", _one_of(LOG_LEVELS), "LEVEL", f"The lowest level that is logged: {', '.join(LOG_LEVELS)}."),
-    _option("log_format", _one_of(LOG_FORMATS), "FORMAT", f"How it is logged: {' or '.join(LOG_FORMATS)}."),
-    _option("key", _path, "FILE", "The cluster's key: encrypt all traffic and require authentication."),
+    _option(
+        "log_format",
+        _one_of(LOG_FORMATS),
+        "FORMAT",
+        f"The format of the log on standard error: {' or '.join(LOG_FORMATS)}.",
+    ),
+    _option(
+        "key", _path, "FILE", "The cluster's key: encrypt all traffic and require authentication. Read again on change."
+    ),
     _option(
         "insecure",
         _switch,
@@ -295,12 +333,18 @@ OPTIONS = (
     _option("http_cert", _path, "FILE", "A certificate with its chain, in PEM: HTTP speaks TLS. Read again on change."),
     _option("http_key", _path, "FILE", "The key of that certificate, in PEM."),
     _option("metrics_open", _switch, "", "Answer /metrics without TLS and without a token."),
-    _option("wait_when_removed", _switch, "", "Once removed from the cluster, wait for SIGTERM; do not exit with 8."),
+    _option(
+        "wait_when_removed",
+        _switch,
+        "",
+        "Once removed from the cluster, wait for SIGTERM, alive and not ready; do not exit with 8.",
+    ),
     _option(
         "original",
         _switch,
         "",
-        "Use a data directory that was reported as a copy or as outdated. No other copy of it may run.",
+        "Start once on a data directory that was wrongly reported as a copy or as outdated. No other copy of it "
+        "may run. If it does lack writes, events can be lost. Diverged replicas stay stopped.",
     ),
 )
 DEFAULTS = {row.name: row.default for row in fields(NodeOptions)}

@@ -9,8 +9,9 @@ from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
-from gateways.guide import GUIDE, environment, examples
+from gateways.guide import environment
 from gateways.running import WAIT_S, Caller, Program, fitting, new
+from manual import block
 from real_nodes.cluster import eventually
 
 pytestmark = pytest.mark.slow
@@ -56,7 +57,7 @@ def followed_in(lines: list[str]) -> list[str]:
 
 
 def test_the_example_in_curl(url):
-    [script], lines = examples("bash"), []
+    script, lines = block("http-curl"), []
     with subprocess.Popen(
         ["/bin/bash", "-ec", script], env=environment(url), stdout=subprocess.PIPE, text=True, process_group=0
     ) as shell:
@@ -74,7 +75,7 @@ def test_the_example_in_curl(url):
 
 
 def test_the_worker_in_curl_handles_and_acknowledges_each_event(start, memory, context, store):
-    [script] = examples("bash", GUIDE.with_name("http-groups.md"))
+    script = block("http-worker")
     url = start("--servers", memory.url, "--context", context, "gateway", "--listen", "127.0.0.1:0").url()
     Caller(url).append("order-1", new('it\'s \\ "quoted"'), new())
 
@@ -91,7 +92,7 @@ def test_the_worker_in_curl_handles_and_acknowledges_each_event(start, memory, c
 
 
 def test_the_worker_in_curl_ends_at_a_final_problem(url):
-    [script] = examples("bash", GUIDE.with_name("http-groups.md"))
+    script = block("http-worker")
     command = ["/bin/bash", "-c", script.replace("?group=", "?context=absent&group=")]
 
     ended = subprocess.run(command, env=environment(url), capture_output=True, text=True, check=False, timeout=WAIT_S)

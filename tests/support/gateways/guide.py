@@ -1,15 +1,6 @@
-"""The examples in the manual's pages on HTTP, and the environment to run them in."""
+"""The environment in which the manual's examples call a gateway."""
 
 import os
-import re
-from pathlib import Path
-
-GUIDE = Path(__file__).parents[3] / "docs/develop/http.md"
-
-
-def examples(language: str, page: Path = GUIDE) -> list[str]:
-    """Return the blocks of code in a language."""
-    return re.findall(rf"^```{language}\n(.*?)^```", page.read_text("utf-8"), re.MULTILINE | re.DOTALL)
 
 
 def environment(url: str) -> dict[str, str]:

@@ -170,7 +170,7 @@ function showFigures() {
 }
 
 function deletionsText(waiting, partitions) {
-  if (!waiting.length) return partitions.some(partition => partition.leader == null) ? UNKNOWN : "none left";
+  if (!waiting.length) return partitions.some(partition => partition.leader == null) ? UNKNOWN : "no removal pending";
   const oldest = Math.min(...waiting.map(row => Date.parse(row.since)));
   return `waits ${duration(Math.max(0, Date.now() - oldest) / 1000)}`;
 }

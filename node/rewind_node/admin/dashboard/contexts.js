@@ -1,4 +1,7 @@
 // The table of contexts, with their usage, positions and retention.
+//
+// "positions" is the sum of the newest position in each partition. It is no count of events, because deleted and
+// expired events keep their positions. An incomplete figure is marked with ≥, and the reason stands above it.
 
 const NEARLY_FULL = 0.9; // of the limit on stored bytes, as in the status
 const wholeRow = (...children) => element("tr", "", Object.assign(element("td", "wide", ...children), {colSpan: 10}));

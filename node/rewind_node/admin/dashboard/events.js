@@ -1,4 +1,10 @@
 // The browser of streams and events. Its state is in the URL, so that Back works and links can be shared.
+//
+// It opens with a context's latest 50 events. "Follow" reloads them, unless an event is open or the tab is hidden.
+// "until" is in the browser's time zone, and goes by the time of the append, or of the import. An event's ID is a link
+// to it, and its tags are links to a search. A search works for about five seconds at most, and then offers to go on.
+// A tag has an index, but a search for a rare type may have to be continued many times. No quorum is needed, so a list
+// may lack the last second's appends, or more on an isolated node.
 
 const READ_TIMEOUT_MS = 30_000;
 const FOLLOW_MS = 2000; // the pause between an answer and the next request

@@ -1,0 +1,177 @@
+"""The generated pages of `docs/reference/`. Run this file to write them; a test checks that they are current."""
+
+import json
+import re
+from collections.abc import Iterable, Iterator
+from importlib.resources import files
+from pathlib import Path
+from typing import Any
+
+import click
+import yaml
+from message_tables import messages_page
+from prometheus_client.parser import text_string_to_metric_families
+
+from rewind.gateway.metrics import Metrics as GatewayMetrics
+from rewind_cluster.settings import SETTINGS, Settings
+from rewind_node.admin.prometheus import SnapshotCollector
+from rewind_node.base.metrics import DEFINITIONS, Metrics
+from rewind_node.cli import run
+
+ROOT = Path(__file__).resolve().parents[2]
+Json = dict[str, Any]
+
+
+def table(head: str, rows: Iterable[Iterable[str]]) -> str:
+    """Return a table in Markdown. `head` has the titles of its columns, with commas between them."""
+    titles = head.split(",")
+    lines = (titles, ["---"] * len(titles), *rows)
+    return "\n".join(
+        "| " + " | ".join(" ".join(cell.replace("|", r"\|").split()) for cell in row) + " |" for row in lines
+    )
+
+
+def metrics() -> Iterator[str]:
+    """Yield the paragraphs of the page of metrics."""
+    snapshot = {"ready": True, "status": {}, "metrics": Metrics().snapshot()}
+    rows = {
+        each.name: (each.type, each.documentation)
+        for each in SnapshotCollector(lambda: (snapshot, 0.0)).collect()
+        if each.type == "gauge" and each.name not in DEFINITIONS
+    }
+    rows |= {
+        f"{name}{{{each.label}}}" if each.label else name: (each.kind, each.help) for name, each in DEFINITIONS.items()
+    }
+    for family in text_string_to_metric_families("".join(GatewayMetrics(["/"], ["/"]).lines())):
+        labels = ",".join(label for label in family.samples[0].labels if label != "le")
+        rows[f"{family.samples[0].name.removesuffix('_bucket')}{{{labels}}}"] = family.type, family.documentation
+    yield "# Metrics"
+    yield "[Monitoring](../operate/monitoring.md) shows how to collect these. Nodes also have `rewind_process_*`."
+    for title, prefix in (
+        ("Nodes", "rewind_(?!context_|gateway_)"),
+        ("Contexts", "rewind_context_"),
+        ("Gateways", "rewind_gateway_"),
+    ):
+        yield f"## {title}"
+        yield table(
+            "metric,type,meaning", ((f"`{name}`", *row) for name, row in sorted(rows.items()) if re.match(prefix, name))
+        )
+
+
+def alerts() -> Iterator[str]:
+    """Yield the paragraphs of the page of alerts."""
+    text = (ROOT / "deploy/monitoring/alerts.yml").read_text("utf-8")
+    conditions = dict(re.findall(r"- alert: (\w+)\n *# Fires when (.*)\.", text))
+    (group,) = yaml.safe_load(text)["groups"]
+    yield "# Alerts"
+    yield "[`alerts.yml`](../../deploy/monitoring/alerts.yml) has these rules."
+    yield "The [runbook](../operate/runbook.md) says how to respond."
+    yield table(
+        "alert,severity,fires when,for",
+        (
+            (f"`{rule['alert']}`", rule["labels"]["severity"], conditions[rule["alert"]], rule.get("for", ""))
+            for rule in group["rules"]
+        ),
+    )
+
+
+def options() -> Iterator[str]:
+    """Yield the paragraphs of the page of node options and cluster settings."""
+    flags = filter(None, (each.get_help_record(click.Context(run)) for each in run.params))
+    defaults = Settings().texts()
+    yield "# Options and settings"
+    yield "[Configuration](configuration.md) says how to set them."
+    yield "## Node options"
+    yield table("option,meaning", ((f"`{flag}`", re.sub(r"\[(.*?)\]", r"(\1)", text)) for flag, text in flags))
+    yield "## Cluster settings"
+    yield table(
+        "setting,default,meaning and examples",
+        ((f"`{name}`", defaults.get(name, ""), each.help) for name, each in SETTINGS.items()),
+    )
+
+
+def type_of(schema: Json) -> str:
+    """Return the type of a JSON schema in words, with its bounds and its default."""
+    if "$ref" in schema:
+        name = schema["$ref"].rpartition("/")[2]
+        return f"[{name}](#{name.lower()})"
+    if "oneOf" in schema:
+        return " or ".join(map(type_of, schema["oneOf"]))
+    if "items" in schema:
+        return f"list of {type_of(schema['items'])}" + (
+            f", up to {schema['maxItems']:,}" if "maxItems" in schema else ""
+        )
+    if isinstance(values := schema.get("additionalProperties"), dict):
+        return f"object of {type_of(values)}"
+    text: str = ", ".join(f"`{each}`" for each in schema.get("enum", ())) or schema.get("type", "any")
+    if "maximum" in schema:
+        text += f", {schema['minimum']:,} to {schema['maximum']:,}"
+    return text + (f"; default `{json.dumps(schema['default'])}`" if "default" in schema else "")
+
+
+def field_row(name: str, schema: Json, described: Json, *, is_required: bool) -> tuple[str, str, str]:
+    """Return the row of a parameter or a field."""
+    notes = " (header)" * (described.get("in") == "header") + " (required)" * is_required
+    return f"`{name}`{notes}", type_of(schema), described.get("description", "")
+
+
+def http_api() -> Iterator[str]:
+    """Yield the paragraphs of the page of the gateway's routes."""
+    api = json.loads(files("rewind.gateway").joinpath("openapi.json").read_text("utf-8"))
+    components = api["components"]
+    yield "# HTTP API"
+    yield "[The guide](../develop/http.md) shows how to use these routes."
+    yield api["info"]["description"]
+    yield "## Routes"
+    for path, methods in api["paths"].items():
+        for method, route in methods.items():
+            yield f"### {method.upper()} {path}"
+            yield f"{route['summary']}." + " It needs no key." * (route.get("security") == [])
+            yield route.get("description", "")
+            parameters = [
+                components["parameters"].get(each.get("$ref", "").rpartition("/")[2], each)
+                for each in route.get("parameters", ())
+            ]
+            if parameters:
+                yield table(
+                    "parameter,type,meaning",
+                    (
+                        field_row(each["name"], each["schema"], each, is_required=each.get("required", False))
+                        for each in parameters
+                    ),
+                )
+            for title, body in (("Request", route.get("requestBody", {})), ("Response", route["responses"]["200"])):
+                for content in body.get("content", {}).values():
+                    yield f"**{title}:** {type_of(content['schema'])}. {body.get('description', '')}"
+    yield "## Errors"
+    yield f"The body of an error is a [Problem](#problem). {components['responses']['Problem']['description']}"
+    yield "## Bodies"
+    for name, schema in components["schemas"].items():
+        yield f"### {name}"
+        yield schema.get("description", "")
+        rows = [
+            field_row(field, each, each, is_required=field in schema.get("required", ()))
+            for field, each in schema.get("properties", {}).items()
+        ]
+        yield table("field,type,meaning", rows) if rows else f"**Type:** {type_of(schema)}."
+
+
+def generated_pages() -> dict[Path, str]:
+    """Return the text of each generated page."""
+    pages = {
+        "metrics": metrics(),
+        "alerts": alerts(),
+        "options": options(),
+        "http-api": http_api(),
+        "messages": [messages_page()],
+    }
+    note = "<!-- Generated from the source code by `python docs/site/reference.py`. -->\n"
+    return {
+        ROOT / f"docs/reference/{name}.md": "\n\n".join([*map(str.strip, filter(None, paragraphs)), note])
+        for name, paragraphs in pages.items()
+    }
+
+
+if __name__ == "__main__":
+    for file, page in generated_pages().items():
+        file.write_text(page, "utf-8")

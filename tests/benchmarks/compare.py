@@ -14,11 +14,11 @@ from tempfile import TemporaryDirectory
 
 import click
 from programs import exit_on_error, rotated, say
-from stores.comparison_tables import OURS, Results, draw, tables_of
+from stores.comparison_tables import OURS, PRINTED_ONLY, Results, draw, tables_of
 from stores.nats_servers import NatsServers, SyncingNatsServers
 from stores.postgresql_servers import PostgresqlServers
 from stores.redis_servers import RedisServers
-from stores.rewind_servers import BaselineServers, RewindServers, SixteenPartitionServers
+from stores.rewind_servers import BaselineServers, RewindServers
 from stores.system import Servers
 from stores.umadb_servers import UmadbServers
 from tables import OUTPUT, conditions, markdown, publish
@@ -32,7 +32,6 @@ STORES: dict[str, type[Servers]] = {
     made.name: made
     for made in (
         RewindServers,
-        SixteenPartitionServers,
         SyncingNatsServers,
         NatsServers,
         UmadbServers,
@@ -91,11 +90,12 @@ def main(
         sizes = f"{rounds} rounds, {seconds:g} s a workload, events of {event_bytes} bytes, {events:,} of them read"
         measured = conditions(sizes, load=load)
         shown = results if output is None else results.without(BaselineServers.name)  # A page shows one version.
-        publish("compare", {**tables_of(shown), "conditions": measured}, results.rounds, output)
+        for name in PRINTED_ONLY:
+            click.echo(f"{markdown(tables_of(results)[name])}\n")
+        tables = {name: table for name, table in tables_of(shown).items() if name not in PRINTED_ONLY}
+        publish("compare", {**tables, "conditions": measured}, results.rounds, output)
         if output is not None:
             draw(shown, output.with_suffix(".svg"))
-            if baseline is not None:
-                click.echo(f"\n{markdown(tables_of(results)['ratios'])}")
         if failed := [name for name in results.versions if name in results.left_out]:
             raise BenchError(f"the results lack {', '.join(failed)}; the last table says what failed")
 

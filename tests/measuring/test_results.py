@@ -11,7 +11,7 @@ import scaling
 from click.testing import CliRunner
 from compare import STORES
 from programs import rotated
-from stores.comparison_tables import Results, tables_of
+from stores.comparison_tables import PRINTED_ONLY, Results, tables_of
 from stores.large.results import MAIN_FIGURES, blocks_of
 from stores.system import Facts, Servers
 from tables import conditions, publish, rounded
@@ -118,8 +118,9 @@ def test_the_published_pages_have_each_table_of_the_comparison_once_and_are_all_
     folder = Path(compare.__file__).parents[2] / "docs/performance"
     first, topics = (folder / "index.md").read_text("utf-8"), set(folder.glob("*.md")) - {folder / "index.md"}
     text = first + "".join(topic.read_text("utf-8") for topic in topics)
+    names = tables_of(results(rewind=[figures(1.0)])).keys() - PRINTED_ONLY
 
-    assert {text.count(f"<!-- table: compare/{name} -->") for name in tables_of(results(rewind=[figures(1.0)]))} == {1}
+    assert {text.count(f"<!-- table: compare/{name} -->") for name in names} == {1}
     assert [topic.name for topic in topics if f"({topic.name})" not in first] == []
 
 

@@ -33,7 +33,8 @@ from workloads import (
 from stores.system import Facts
 
 OURS = "rewind"
-OUR_STORES = (OURS, "rewind-16", "baseline")
+OUR_STORES = (OURS, "baseline")
+PRINTED_ONLY = ("ratios", "cpu")  # The manual leaves these tables to its raw figures.
 CLOSEST = ("nats-always", "postgresql")  # Their acknowledgements mean what Rewind's do.
 OUR_WORKLOADS = (APP_COMMAND, FOLLOWED_COMMAND, SUBSCRIBED, FIVE_GROUPS, FAILOVER)  # No other store runs these.
 OUR_COLOUR, OTHER_COLOUR = "#c8553d", "#9aa5b1"
@@ -132,7 +133,7 @@ def tables_of(results: Results) -> dict[str, Table]:
     def shared(*measures: Measure) -> list[Measure]:
         return [each for each in measures if each.workload not in OUR_WORKLOADS]
 
-    own = [each for each in (*THROUGHPUT, *WITH_READERS, *FAILOVERS, *COSTS) if each.workload in OUR_WORKLOADS]
+    own = [each for each in (*THROUGHPUT, *WITH_READERS, *FAILOVERS) if each.workload in OUR_WORKLOADS]
     closest = results.without(*results.facts.keys() - {OURS, *CLOSEST})
     compared = (*THROUGHPUT, *MEDIANS, *WITH_READERS, *FAILOVERS)
     return {
@@ -141,7 +142,7 @@ def tables_of(results: Results) -> dict[str, Table]:
         "throughput": _figures(results, shared(*THROUGHPUT)),
         "latency": _figures(results, (*MEDIANS, *TAILS)),
         "ratios": _ratios(results, compared if "baseline" in results.rounds else shared(*compared), cell),
-        "cpu": _figures(results, shared(*COSTS)),
+        "cpu": _figures(results, COSTS),
         "own": _figures(results.without(*results.facts.keys() - OUR_STORES), own),
         "stores": [
             ["", "version", "how it ran", "acknowledged means", "not promised"],

@@ -24,7 +24,6 @@ class RewindServers(Servers):
 
     name = client = "rewind"
     fails_over = has_live_readers = has_tags = has_app = True
-    partitions: int | None = None  # Each version has its own default.
     facts = Facts(
         title="Rewind",
         settings=f"{NODES} nodes, {PARTITIONS} partitions, default options; asyncio client, `submit`",
@@ -54,9 +53,7 @@ class RewindServers(Servers):
     def start(self, directory: Path) -> None:
         """Start the nodes."""
         base, program = free_port_base(NODES), (self.python, "-P", "-m", "rewind_node")
-        self._cluster = LocalCluster(
-            directory, nodes=NODES, partitions=self.partitions, port_base=base, program=program
-        )
+        self._cluster = LocalCluster(directory, nodes=NODES, partitions=None, port_base=base, program=program)
         self._cluster.start()
         self._cluster.wait_ready()
 
@@ -84,14 +81,6 @@ class RewindServers(Servers):
         """Stop the nodes."""
         if self._cluster is not None:
             self._cluster.stop()
-
-
-class SixteenPartitionServers(RewindServers):
-    """The same cluster with partitions for many more nodes, as clusters had by default before 0.9.0."""
-
-    name = "rewind-16"
-    partitions = 16
-    facts = replace(RewindServers.facts, title="Rewind, 16 partitions", settings="as Rewind, with `--partitions 16`")
 
 
 class BaselineServers(RewindServers):

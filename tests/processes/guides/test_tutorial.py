@@ -1,35 +1,46 @@
 """The tutorial as it is written: its files are saved, its commands run on real nodes, and their output is compared."""
 
 import os
-import re
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
+from manual import block, block_files, block_names, console_steps, is_shown
 from real_nodes.cluster import WAIT_MAX_S
 
 from rewind_node.testing import MemoryCluster
 
 pytestmark = pytest.mark.processes
 
-PAGE = (Path(__file__).parents[3] / "docs/tutorial.md").read_text("utf-8")
 SHOWN_PID = "4101"
-STEPS = re.findall(r"^\$ ([^\n]+)\n(.*?)(?=^\$ |^```)", PAGE, re.MULTILINE | re.DOTALL)
+STEPS = console_steps(*block_names("tutorial-run-"))
 
 
 def save_files(folder, servers):
     """Save the tutorial's programs, and return the environment in which they run."""
-    for name, source in re.findall(r'```python title="(.+?)"\n(.*?)```', PAGE, re.DOTALL):
+    for name, source in block_files(*block_names("tutorial-file-")).items():
         (folder / name).write_text(source, "utf-8")
     return os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "REWIND_SERVERS": servers}
 
 
+def prepare_erasure(folder):
+    """Make the two edits of "Erase a customer"."""
+    shop, report = folder / "shop.py", folder / "report.py"
+    shop.write_text(
+        shop.read_text().replace("codec = Codec(Placed | Paid | Cancelled)\n", block("tutorial-edit-codec"))
+    )
+    case = textwrap.indent(block("tutorial-edit-case"), 8 * " ")
+    report.write_text(report.read_text().replace("\n\nwith rewind", f"{case}\n\nwith rewind"))
+
+
 def check_step(command, shown, folder, environment):
+    if command == "python forget.py":
+        prepare_erasure(folder)
     words = ["/bin/bash", "-c", command]
     printed = subprocess.check_output(words, cwd=folder, env=environment, text=True, timeout=WAIT_MAX_S)
-    pattern = ".*".join(map(re.escape, shown.split("…")))
-    assert re.fullmatch(pattern, printed, re.DOTALL), f"$ {command}\n{printed}"
+    assert is_shown(printed, shown), f"$ {command}\n{printed}"
 
 
 def test_it_also_works_on_one_node_in_memory(tmp_path):

@@ -47,7 +47,9 @@ class BootstrapRecord:
         cls, new_id: str, partitions: int, replication_factor: int, nodes: tuple[NodeInfo, ...]
     ) -> "BootstrapRecord":
         """Return the record of a new cluster, with even placement if all its nodes know that rule."""
-        is_even = len(nodes) > odd(replication_factor) and all(node.level >= feature_levels.V0_3 for node in nodes)
+        is_even = len(nodes) > odd(replication_factor) and all(
+            node.level >= feature_levels.EVEN_PLACEMENT for node in nodes
+        )
         cluster_id = new_id[:ID_VERSION_DIGIT] + (EVEN if is_even else ROTATED) + new_id[ID_VERSION_DIGIT + 1 :]
         return cls(cluster_id, partitions, replication_factor, nodes)
 

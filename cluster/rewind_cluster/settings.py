@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from rewind_cluster.clock import CLOCK_AHEAD_MAX_US
 from rewind_cluster.errors import InvalidArgumentError
-from rewind_cluster.feature_levels import FIRST, V0_3, V0_8
+from rewind_cluster.feature_levels import BACKUPS, COMPRESSION, DELETION, FIRST, HEALTH_CHECKS
 
 REPLICAS_MAX = 7  # Seven replicas survive three simultaneous failures, and each further one slows every append.
 SPREAD_MAX = 8  # Labels in `spread`: more levels than any data centre has.
@@ -141,18 +141,19 @@ SETTINGS = {
         "key_age_us", _duration_us, _duration_text, FIRST, "users' keys that are older need attention: 90d, never"
     ),
     "clock-lead": Setting(
-        "clock_lead_us", _duration_us, _duration_text, V0_3,
+        "clock_lead_us", _duration_us, _duration_text, HEALTH_CHECKS,
         "event timestamps that are further ahead of a node's\nclock need attention: 65s, 100d, never",
     ),
     "backup-max-age": Setting(
-        "backup_max_age_us", _duration_us, _duration_text, V0_3, "an older backup, or none, needs attention: 1h, never"
+        "backup_max_age_us", _duration_us, _duration_text, BACKUPS,
+        "an older backup, or none, needs attention: 1h, never",
     ),
     "defrag-every": Setting(
-        "defrag_every_us", _duration_us, _duration_text, V0_3,
+        "defrag_every_us", _duration_us, _duration_text, DELETION,
         "a node rewrites its database to remove deleted data\nwithin about this time: 7d, never",
     ),
     "compression": Setting(
-        "compression", _zstd_or_off, lambda is_on: "zstd" if is_on else "off", V0_8,
+        "compression", _zstd_or_off, lambda is_on: "zstd" if is_on else "off", COMPRESSION,
         "of the events that nodes store from now on; it saves\ndisk space and costs CPU time: zstd, off",
     ),
     "balance": Setting("balance", _yes_or_no, None, FIRST, "no: cancel the rebalancing in progress"),

@@ -29,7 +29,7 @@ def placements(bootstrap_record: BootstrapRecord) -> list[tuple[str, ...]]:
 def test_replicas_and_leaders_are_even_from_the_bootstrap_on(replicas: int) -> None:
     for count in range(replicas, 16):
         for partitions in (1, 4, 7, 16, 48):
-            bootstrap_record = record([feature_levels.V0_3] * count, partitions, replicas)
+            bootstrap_record = record([feature_levels.EVEN_PLACEMENT] * count, partitions, replicas)
 
             held = Counter(node for nodes in placements(bootstrap_record) for node in nodes)
             led = Counter(nodes[0] for nodes in placements(bootstrap_record))
@@ -40,13 +40,13 @@ def test_replicas_and_leaders_are_even_from_the_bootstrap_on(replicas: int) -> N
 
 @pytest.mark.parametrize("old", [feature_levels.FIRST, feature_levels.MARKS])
 def test_with_one_older_seed_the_placement_is_the_one_that_older_nodes_derive(old: int) -> None:
-    bootstrap_record = record([feature_levels.V0_3] * 4 + [old], partitions=3)
+    bootstrap_record = record([feature_levels.EVEN_PLACEMENT] * 4 + [old], partitions=3)
 
     assert placements(bootstrap_record) == [("n1", "n2", "n0"), ("n3", "n1", "n2"), ("n2", "n3", "n4")]
 
 
 def test_a_record_keeps_its_placement_when_an_older_node_passes_it_on_without_levels() -> None:
-    bootstrap_record = record([feature_levels.V0_3] * 12)
+    bootstrap_record = record([feature_levels.EVEN_PLACEMENT] * 12)
 
     passed_on = replace(
         bootstrap_record,

@@ -24,8 +24,9 @@ from node_storage.engines import LmdbMachine, MemoryMachine
 
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.feature_levels import COMPACT_ROWS
 from rewind_node.storage.base.errors import AppendOrderError
-from rewind_node.storage.base.layout import COMPACT_ROWS, U64_MAX, PositionRow
+from rewind_node.storage.base.layout import U64_MAX, PositionRow
 from rewind_node.storage.log.store import GroupRow, ReplicaState, SessionRun, Store
 
 STEPS = 40

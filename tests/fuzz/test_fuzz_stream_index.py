@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.feature_levels import COMPACT_ROWS
 from rewind_cluster.names import checksums_of
 from rewind_cluster.records import RecordBatch
 from rewind_node.partition.indexes import stream_index
 from rewind_node.partition.indexes.stream_index import ROWS_AT_ONCE, VERSION_MAX, StreamIndex
-from rewind_node.storage.base.layout import COMPACT_ROWS
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.index import segment_tree, segments, stream_blocks
 from rewind_node.storage.log.store import Store, StreamRow

@@ -99,7 +99,7 @@ class Source:
             accept,
             target=RequestTarget.REPLICA,
             partition=partition,
-            level=feature_levels.V0_3,
+            level=feature_levels.BACKUPS,
         )
         request.avoid = self._core.routing.leader(partition).node_id  # Appends wait for the leader, so spare it.
         return self._runtime.send(request)
@@ -134,7 +134,7 @@ class Source:
                 lambda number, _: NoteBackup(number, timestamp, problem, found_at),
                 BackupNoted,
                 lambda answer, _: answer,
-                level=feature_levels.V0_3,
+                level=feature_levels.BACKUPS,
             )
             request.node_id = node_id
             future = self._runtime.send(request)

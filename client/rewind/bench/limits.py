@@ -24,7 +24,7 @@ class UsageStore(Store):
         usage: dict[str, ContextUsage] = {}
         with suppress(RewindError):
             for node in self.status(timeout=TIMEOUT_US / 1e6)["nodes"]:
-                if node["state"] != "down" and node.get("level", 0) >= feature_levels.V0_8:
+                if node["state"] != "down" and node.get("level", 0) >= feature_levels.CONTEXT_USAGE:
                     with suppress(RewindError):
                         answer = self._engine.execute(get_usage(TIMEOUT_US, node["id"], node["name"], [context]))
                         for row in answer.contexts:

@@ -350,7 +350,7 @@ class Calls:
         A single partition is in order anyway. A read after a time still takes a cut if it can, so that it starts
         exactly where a read `until` that time ends.
         """
-        has_level = self._routing.level >= feature_levels.V0_3
+        has_level = self._routing.level >= feature_levels.CUTS
         return len(self.partitions) > 1 or (isinstance(after, datetime) and may_ask_leaders and has_level)
 
     def _ordered_read(
@@ -399,7 +399,7 @@ class Calls:
     ) -> StartPosition:
         """Return the start position of a subscription.
 
-        A cluster below feature level `V0_3` cannot give cuts. An ordered subscription that will need them asks such a
+        A cluster below feature level `CUTS` cannot give cuts. An ordered subscription that will need them asks such a
         cluster for one at its start, so that it fails at once and not later.
         """
         event_filter = _filter(types, prefix, tags, query)
@@ -419,7 +419,7 @@ class Calls:
                 timeout_us,
                 from_leaders=prefers_leaders,
                 after=arguments.check_time(after) if isinstance(after, datetime) else None,
-                needs_cut=self._routing.level < feature_levels.V0_3,
+                needs_cut=self._routing.level < feature_levels.CUTS,
                 seek=self._seek_retained(after),
                 skip_expired=skip_expired,
             )

@@ -51,7 +51,7 @@ class DeletionRequest(msgspec.Struct, frozen=True, array_like=True):
     @property
     def level(self) -> int:
         """The feature level that it needs."""
-        return feature_levels.V0_3 if self.fields is None else feature_levels.V0_7
+        return feature_levels.DELETION if self.fields is None else feature_levels.ERASED_FIELDS
 
     def check(self) -> None:
         """Raise `InvalidArgumentError` if the request is invalid. It is not compared with the stream's version."""

@@ -51,7 +51,7 @@ def changed_limits(cluster_map: ClusterMap, arguments: Mapping[str, Any]) -> Con
         raise InvalidArgumentError(f"this node knows no {shown(unknown[0])} of {VERB!r}; upgrade it first")
     if "name" not in arguments or not all(type(value) is str for value in arguments.values()):
         raise InvalidArgumentError(f"{VERB!r} needs a name, and takes texts only")
-    if obstacle := level_obstacle(cluster_map, feature_levels.V0_8):
+    if obstacle := level_obstacle(cluster_map, feature_levels.CONTEXT_LIMITS):
         raise InvalidArgumentError(obstacle)
     name = arguments["name"]
     sizes: dict[str, Any] = {limit: parse_limit(limit, text) for limit, text in arguments.items() if limit != "name"}

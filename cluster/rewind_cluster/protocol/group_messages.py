@@ -166,7 +166,7 @@ class ClaimGroup:
     start: int  # a group that is new to the partition begins after this position
     max_attempts: int
     deadline_us: int
-    level: int = feature_levels.FIRST  # the member's; below `V0_3` the group rewinds to its earliest backlog
+    level: int = feature_levels.FIRST  # the member's; below `RETRY_DELAYS` the group rewinds to its earliest backlog
 
 
 @message(CLIENT_CODEC, 63)
@@ -230,7 +230,7 @@ class SettleGroup:
     replayed: Items[Number]  # the parked positions whose replay was acknowledged
     release: bool  # this last report ends the claim
     deadline_us: int
-    waits: Waits | None = None  # only once a reply has shown that the cluster has feature level `V0_3`
+    waits: Waits | None = None  # only once a reply has shown that the cluster has feature level `RETRY_DELAYS`
     may_wait: bool = False  # no delivery waits for the reply, so the leader may delay it by up to `SETTLE_TICK_US`
     seen_position: int = 0  # These two are as in `Subscribe`. Outcomes of lost events must not settle new ones.
     seen_timestamp: int = 0

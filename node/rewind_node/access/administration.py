@@ -92,7 +92,7 @@ class Administration:
             changes = access_changes(message.verb, message.arguments, request)
         rights = {grant.right for change in changes if isinstance(change, UserChange) for grant in change.user.grants}
         if rights & {Permission.BACKUP, Permission.DELETE} and (
-            blocker := level_obstacle(state.cluster_map, feature_levels.V0_3)
+            blocker := level_obstacle(state.cluster_map, feature_levels.BACKUPS)
         ):
             raise InvalidArgumentError(blocker)  # Older nodes would stop at a permission that they do not know.
         if message.dry_run:

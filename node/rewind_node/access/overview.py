@@ -134,7 +134,7 @@ def key_attention(state: State) -> list[str]:
         f"node {state.name_of(node)} would not start again: {report.file_error}"
         for node, report in current_reports(state).items()
         # Newer nodes report this among their own warnings.
-        if report.file_error and node in state.map.nodes and state.map.nodes[node].level < feature_levels.V0_3
+        if report.file_error and node in state.map.nodes and state.map.nodes[node].level < feature_levels.HEALTH_CHECKS
     ]
     if (age_us := state.map.settings.key_age_us) is not None:
         keys = (key for user in state.map.access.users.values() for key in user.keys)

@@ -82,7 +82,9 @@ def _context_row(cluster_map: ClusterMap, context: ContextInfo) -> ContextRow:
 def usage_node(state: State, lookup: FindUsage) -> str:
     """Return the node that is asked for. If it would not answer, return this one, which then refuses at once."""
     known = state.map.nodes.get(lookup.node_id) if state.map else None
-    answers = known and known.level >= feature_levels.V0_8 and known.id in state.peers.current_reports(state.now_us)
+    answers = (
+        known and known.level >= feature_levels.CONTEXT_USAGE and known.id in state.peers.current_reports(state.now_us)
+    )
     return lookup.node_id if answers else state.me.id
 
 

@@ -131,7 +131,7 @@ class RetentionEnforcer:
         """Do a slice of logging the watermarks that are due; to be called at least every `POLL_US`."""
         state, cluster_map = self._state, self._state.map
         time_us = self._read_clock()
-        if cluster_map is None or cluster_map.level < feature_levels.V0_3:
+        if cluster_map is None or cluster_map.level < feature_levels.DELETION:
             return
         if not cluster_map.retentions and not cluster_map.deleted_at:
             return

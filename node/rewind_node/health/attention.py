@@ -320,7 +320,7 @@ def _spread_blocker(cluster_map: ClusterMap, partition: int) -> str:
     Versions before 0.3.0 do not spread partition 0. An attention line would block the upgrade that fixes this.
     """
     if cluster_map.level < feature_levels.PLACES or (
-        partition == CONTROL and cluster_map.possible_level() < feature_levels.V0_3
+        partition == CONTROL and cluster_map.possible_level() < feature_levels.EVEN_PLACEMENT
     ):
         return "they can be spread once the upgrade is complete"
     if partition != CONTROL and cluster_map.is_pinned(partition):

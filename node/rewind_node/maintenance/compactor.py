@@ -17,11 +17,11 @@ and its deletions would then remove the only copy of events of the first.
 from dataclasses import dataclass
 from typing import ClassVar
 
+from rewind_cluster.feature_levels import DELETION
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.deletion.compaction import Compaction, is_due
 from rewind_node.partition.deletion.entry_compaction import CompactionError
 from rewind_node.state import State
-from rewind_node.storage.base.layout import LEVEL_5_RECORDS
 
 # A compaction is behind unless it has read this many bytes for each byte that its log has grown meanwhile. The factor
 # allows for an expired entry being read twice.
@@ -104,7 +104,7 @@ class Compactor:
         )
 
     def _start(self, replica: DataPartition) -> None:
-        self._state.store.raise_format(LEVEL_5_RECORDS)  # Older versions must refuse compacted logs.
+        self._state.store.raise_format(DELETION)  # Older versions must refuse compacted logs.
         compaction = Compaction(replica.store, replica.index, replica.compacted)
         replica.raft.log.evict_through(compaction.horizon)
         self._running[replica.partition] = _Running(replica, compaction, replica.logged_bytes)

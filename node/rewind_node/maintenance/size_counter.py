@@ -2,10 +2,10 @@
 
 from typing import ClassVar
 
+from rewind_cluster.feature_levels import CONTEXT_USAGE
 from rewind_node.maintenance.log_reads import LogReads
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.state import State
-from rewind_node.storage.base.layout import COMPACT_ROWS
 
 
 class SizeCounter:
@@ -28,7 +28,9 @@ class SizeCounter:
     def poll(self) -> None:
         """Find the replicas to count, once their progress can be stored. Leaders go first, because limits need them."""
         state = self._state
-        replicas = state.replicas.values() if state.store.format >= COMPACT_ROWS and not state.storage_exhausted else ()
+        replicas = (
+            state.replicas.values() if state.store.format >= CONTEXT_USAGE and not state.storage_exhausted else ()
+        )
         self._replicas = [each for each in replicas if type(each) is DataPartition and each.index.sizes.uncounted]
         self._replicas.sort(key=lambda each: each.leading)
 

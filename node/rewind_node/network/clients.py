@@ -66,7 +66,8 @@ class Client:
         self.route = route
         self.id = client_id
         self.program = program
-        self.knows_deletions = level >= feature_levels.V0_3  # An older client must never be sent past a missing event.
+        # An older client must never be sent past a missing event.
+        self.knows_deletions = level >= feature_levels.DELETION
         self.caller = ANONYMOUS
         self.user: User | None = None  # None on an unencrypted port, where every request is allowed
         self.file: LoadedFile | None = None

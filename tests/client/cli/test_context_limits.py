@@ -62,7 +62,7 @@ def test_a_mistyped_name_is_refused(run):
 def test_limits_wait_for_their_feature_level(run, memory):
     run("settings hold-level yes")
     known = memory._node.state.map
-    known.first_changes, known.level = list, feature_levels.V0_7
+    known.first_changes, known.level = list, feature_levels.ERASED_FIELDS
 
     assert run("context limit default --rate 1MB")[0] == 1
     assert not known.limits

@@ -74,7 +74,7 @@ def uncounted(partition, term, _, sizes):
 
 
 def test_an_older_node_is_not_sent_a_request_that_it_does_not_know(monkeypatch, capsys):
-    monkeypatch.setattr(feature_levels, "PROGRAM", feature_levels.V0_7)
+    monkeypatch.setattr(feature_levels, "PROGRAM", feature_levels.ERASED_FIELDS)
     with MemoryCluster(partitions=1) as cluster:
         code = program.run(["--servers", cluster.url, "context", "usage"])
 

@@ -406,7 +406,7 @@ def test_an_append_that_only_shares_the_matching_id_is_no_repetition(shell):
 
 
 def test_nothing_with_tags_a_query_or_a_condition_is_sent_to_an_older_node(request):
-    with patch.object(feature_levels, "PROGRAM", feature_levels.V0_3):
+    with patch.object(feature_levels, "PROGRAM", feature_levels.DELETION):
         old = MemoryCluster(partitions=1)
         request.addfinalizer(old.close)
         store = rewind.connect(old.url)

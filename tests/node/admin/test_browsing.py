@@ -524,7 +524,7 @@ def test_usage_is_added_up_over_the_nodes_and_names_one_that_cannot_answer(apart
         holder.crash()
     else:
         nodes = other.state.map.nodes
-        nodes[holder.node_id] = msgspec.structs.replace(nodes[holder.node_id], level=feature_levels.V0_7)
+        nodes[holder.node_id] = msgspec.structs.replace(nodes[holder.node_id], level=feature_levels.ERASED_FIELDS)
     answer = get(other, "positions").json
 
     part = answer["contexts"][0]["usage"]

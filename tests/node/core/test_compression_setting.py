@@ -50,7 +50,7 @@ def test_it_can_be_turned_on_and_off_between_appends_and_every_replica_follows(m
 
 
 def test_it_is_refused_below_its_feature_level_and_with_another_value(make_cluster):
-    cluster = make_cluster(3, partitions=1, level=feature_levels.V0_7).start()
+    cluster = make_cluster(3, partitions=1, level=feature_levels.ERASED_FIELDS).start()
 
     assert "upgrade first" in change(cluster, "zstd")
     assert "neither zstd nor off" in change(cluster, "lz4")

@@ -8,7 +8,7 @@ from raw_protocol.ranges import Subscriber
 
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.feature_levels import V0_4, V0_5
+from rewind_cluster.feature_levels import INLINE_BATCHES, TAGS
 from rewind_cluster.protocol.client_messages import AppendsDone, Code, GetVersion, SetRetention
 from rewind_cluster.protocol.group_messages import SETTLE_TICK_US, SettledIs, SettleGroup
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, InlineRaftBatch, RaftBatch
@@ -28,7 +28,6 @@ from rewind_node.core import retention
 from rewind_node.core.handlers.peer_protocol import INLINE_BYTES_MAX
 from rewind_node.core.node import BUSY_DELAY_US, MAINTENANCE_INTERVAL_US
 from rewind_node.core.steady import SHORT_SYNC_US
-from rewind_node.storage.base.layout import LEVEL_7_REACHED
 
 STREAM = "order-1"
 TAGGED = pack_events(Events(bytes(range(16)), ["T"], [b""], [join_tags(["a"], EMPTY_MAP)]))
@@ -36,7 +35,7 @@ TAGGED = pack_events(Events(bytes(range(16)), ["T"], [b""], [join_tags(["a"], EM
 
 @pytest.fixture
 def start(make_cluster):
-    def start(hosts=3, partitions=1, level=V0_5):
+    def start(hosts=3, partitions=1, level=INLINE_BATCHES):
         cluster = make_cluster(hosts, partitions=partitions, factor=hosts, level=level).start()
         cluster.until(lambda: all(host.state.map.level == level for host in cluster.hosts))
         return cluster
@@ -194,12 +193,12 @@ def test_a_nodes_partitions_share_their_heartbeats_and_the_follower_that_gets_th
     assert len(set(receivers[2:])) == 1
 
 
-@pytest.mark.parametrize(("level", "kind"), [(V0_4, RaftBatch), (V0_5, InlineRaftBatch)])
+@pytest.mark.parametrize(("level", "kind"), [(TAGS, RaftBatch), (INLINE_BATCHES, InlineRaftBatch)])
 def test_the_feature_level_decides_the_message(start, named, level, kind):
     cluster = start(level=level)
     for host in cluster.hosts:  # All run the new program, whatever the cluster's level is.
         host.crash()
-        host.level = V0_5
+        host.level = INLINE_BATCHES
         host.start()
     cluster.until(lambda: all(host.state.map.level == level for host in cluster.hosts))
     batches = record_batches(cluster)
@@ -213,7 +212,7 @@ def test_a_member_that_was_rolled_back_is_refused_and_gets_no_raft_message(start
     cluster = start()
     old = cluster.hosts[2]
     old.crash()
-    old.level = V0_4
+    old.level = TAGS
     batches = record_batches(cluster)
 
     old.start()
@@ -226,7 +225,7 @@ def test_a_member_that_was_rolled_back_is_refused_and_gets_no_raft_message(start
 def test_level_7_raises_the_data_format(start):
     cluster = start()
 
-    cluster.until(lambda: all(host.state.store.format == LEVEL_7_REACHED for host in cluster.hosts))
+    cluster.until(lambda: all(host.state.store.format == INLINE_BATCHES for host in cluster.hosts))
 
 
 def test_large_entries_travel_in_frames_of_their_own(start, named):
@@ -240,7 +239,7 @@ def test_large_entries_travel_in_frames_of_their_own(start, named):
 
 
 def test_a_leader_survives_sending_an_entry_that_its_followers_refuse(start, named):
-    cluster = start(level=V0_4)
+    cluster = start(level=TAGS)
     client, leader = cluster.client(), cluster.leader(1)
     client.session(1)
     after_heartbeat(cluster)

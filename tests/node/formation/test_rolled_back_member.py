@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 
 from rewind_cluster.columns import Events, pack_events
-from rewind_cluster.feature_levels import PROGRAM, V0_3
+from rewind_cluster.feature_levels import DELETION, PROGRAM
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.peer_messages import PEER_CODEC, FetchEntries
 from rewind_cluster.tags import EMPTY_MAP, join_tags
@@ -20,7 +20,7 @@ def restart(host, level):
     host.start()
 
 
-@pytest.fixture(params=list(pairwise(range(V0_3, PROGRAM + 1))), ids=str)
+@pytest.fixture(params=list(pairwise(range(DELETION, PROGRAM + 1))), ids=str)
 def hosts(make_cluster, monkeypatch, request):
     """Return a leader with a tagged entry, and an old member that it had admitted before it knew the new level."""
     before, after = request.param

@@ -312,7 +312,7 @@ def test_an_upgrade_from_0_2_is_a_note_and_holds_back_what_older_nodes_cannot_re
     assert status(host.state)["notes"] == ["the new version's features begin when all nodes run it: upgrade n3"]
 
 
-@pytest.mark.parametrize(("level", "data_format"), [(feature_levels.MARKS, 4), (feature_levels.V0_3, 5)])
+@pytest.mark.parametrize(("level", "data_format"), [(feature_levels.MARKS, 4), (feature_levels.HEALTH_CHECKS, 5)])
 def test_the_data_format_keeps_out_exactly_the_programs_that_lack_the_feature_level(make_cluster, level, data_format):
     cluster = make_cluster(3, partitions=1, level=level).start()
 

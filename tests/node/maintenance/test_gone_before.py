@@ -46,7 +46,7 @@ class Script:
         for host in self.hosts:
             host.engine = RememberingEngine()
         cluster.start()
-        cluster.until(lambda: all(host.state.map.level >= feature_levels.V0_3 for host in self.hosts))
+        cluster.until(lambda: all(host.state.map.level >= feature_levels.DELETION for host in self.hosts))
         cluster.turns(2000)  # The first leaders may still hand over.
         self.change(SettingChange("defrag-every", "1s"))
         self.move(*self.hosts[:3])

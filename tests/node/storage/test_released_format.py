@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rewind_cluster.entry import Entry, EntryKind
-from rewind_node.storage.base.layout import COMPACT_ROWS
+from rewind_cluster.feature_levels import COMPACT_ROWS
 from rewind_node.storage.data_directory import DataDirectory, read_format
 from rewind_node.storage.log.store import PositionRow, Store
 from rewind_node.tools.dump.dump import dump

@@ -10,7 +10,7 @@ from rewind_cluster import feature_levels
 
 @pytest.fixture
 def level():
-    return feature_levels.V0_4
+    return feature_levels.TAGS
 
 
 @pytest.fixture

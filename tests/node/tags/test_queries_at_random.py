@@ -9,6 +9,7 @@ from histories.deletion_model import View, visible
 from long_runs import scaled
 
 from rewind.core.base.rows import Filter, accept_rows
+from rewind_cluster import feature_levels
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.deletion.records import pack_deletion, pack_watermark
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
@@ -24,7 +25,6 @@ from rewind_node.partition.indexes import tag_index
 from rewind_node.partition.reads import range_reader
 from rewind_node.partition.reads.range_reader import Limits, RangeReader
 from rewind_node.partition.reads.selection import Selection
-from rewind_node.storage.base import layout
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.store import Store
 
@@ -129,7 +129,7 @@ class Partition:
     def rebuild(self):
         """Rebuild the index from the log, as a restore, a repair and a new replica do."""
         self.store = Store(MemoryEngine())
-        self.store.raise_format(layout.TAGGED_ENTRIES)
+        self.store.raise_format(feature_levels.TAGS)
         self.store.create_partition(1)
         self.store.append_entries(1, self.log)
         self.restart(0)

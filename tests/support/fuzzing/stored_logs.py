@@ -5,6 +5,7 @@ import random
 from rewind_cluster.columns import ID_BYTES, Events, pack_events
 from rewind_cluster.deletion.records import Deletion, LowWatermark
 from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry
+from rewind_cluster.feature_levels import COMPACT_ROWS, DELETION
 from rewind_cluster.records import RUN, RecordBatch, iterate_body, pack_run, pack_session, unpack_run
 from rewind_cluster.tags import join_tags
 from rewind_node.partition.applied.applying import EventIndex
@@ -41,7 +42,7 @@ class StoredLog:
     ) -> None:
         self.chance, self._sizes, self._splits = random.Random(seed), sizes, splits
         self.store = Store(MemoryEngine())
-        self.store.raise_format(layout.COMPACT_ROWS if seed % 2 else layout.LEVEL_5_RECORDS)
+        self.store.raise_format(COMPACT_ROWS if seed % 2 else DELETION)
         self.store.set_compression(is_on=seed % 2 == 1)
         self.store.create_partition(1)
         self.index = EventIndex(1, self.store, 0)

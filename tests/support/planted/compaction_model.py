@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from rewind_cluster.columns import Events, pack_events, unpack_events
 from rewind_cluster.deletion.records import Deletion, LowWatermark, pack_deletion, pack_watermark
 from rewind_cluster.entry import Entry, EntryKind
+from rewind_cluster.feature_levels import DELETION
 from rewind_cluster.group_records import Delete, Reset, pack_operation
 from rewind_cluster.protocol.ranges import unpack_rows
 from rewind_cluster.raft.acceptance import accept
@@ -211,7 +212,7 @@ class ModelReplica:
         self._author = author
         self._logs = logs
         self.store = RecordingStore(MemoryEngine(), logs)
-        self.store.raise_format(layout.LEVEL_5_RECORDS)
+        self.store.raise_format(DELETION)
         self.store.create_partition(PARTITION)
         self.store.put_replica_state(PARTITION, ReplicaState(1, 0, 0, 0, MEMBERS.pack(), 0, b"", 0))
         self.store.commit()

@@ -360,8 +360,8 @@ PLANTS += (
         ("calm",),
         PeerProtocol._pack,
         """
-        - if peer is not None and not is_too_old and state.map is not None and state.map.level >= V0_5:
-        + if state.cluster_map.level >= V0_5:
+        - if peer is not None and not is_too_old and state.map is not None and state.map.level >= INLINE_BATCHES:
+        + if state.cluster_map.level >= INLINE_BATCHES:
         """,
     ),
 )

@@ -89,7 +89,7 @@ PLANTS = (
         "they do not store the timestamp, and stamp below it after a crash",
         Cuts._refusal,
         """
-        - if obstacle := level_obstacle(cluster_map, feature_levels.V0_3):
+        - if obstacle := level_obstacle(cluster_map, feature_levels.CUTS):
         + if obstacle := "":
         """,
     ),

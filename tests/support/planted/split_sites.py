@@ -85,12 +85,12 @@ class Site:
         self.erased: set[tuple[int, str, int]] = set()
         self.client = cluster.client()
         cluster.start()
-        cluster.until(lambda: all(h.state.map and h.state.map.level >= feature_levels.V0_3 for h in cluster.hosts))
+        cluster.until(lambda: all(h.state.map and h.state.map.level >= feature_levels.LINEAGE for h in cluster.hosts))
         self.map = cluster.await_leader(CONTROL).state.map
         self.greet()
 
     @classmethod
-    def create(cls, cluster_type: Any, seed: int, partitions: int = 2, level: int = feature_levels.V0_3) -> "Site":
+    def create(cls, cluster_type: Any, seed: int, partitions: int = 2, level: int = feature_levels.LINEAGE) -> "Site":
         """Return a new cluster of one node that has all contexts."""
         site = cls(cluster_type(1, partitions, seed=seed, level=level), seed)
         for name in ("ordered", "expiring", "doomed"):
@@ -209,7 +209,9 @@ class Site:
         group, index = self.random.choice(GROUPS), self.index(partition)
         if not (head := index.position(context)):
             return
-        claim, _ = self.ask(partition, ClaimGroup, context, group, bytes(range(16)), 0, 5, later=(feature_levels.V0_3,))
+        claim, _ = self.ask(
+            partition, ClaimGroup, context, group, bytes(range(16)), 0, 5, later=(feature_levels.RETRY_DELAYS,)
+        )
         acked, failed, parked, waiting = (self.random.randint(min(claim.checkpoint + 1, head), head) for _ in range(4))
         stream = self.random.choice(names)
         backlogs = [[stream, 1, 1, waiting, False]] if index.head(context, stream) else []

@@ -145,7 +145,7 @@ class Writers:
         in_round, waiting = self.coalescer.applies_to(writer) and not self._has_rate(writer), len(writer.waiting)
         if in_round:
             due_us = self.coalescer.join(now_us)
-        if target.level < feature_levels.V0_4 and writer.has_unsupported and not target.confirm_level(now_us):
+        if target.level < feature_levels.TAGS and writer.has_unsupported and not target.confirm_level(now_us):
             due_us = now_us + LEVEL_RECHECK_US
         if due_us > now_us:
             self._lingering[writer] = due_us

@@ -136,7 +136,7 @@ def get_usage(timeout_us: int, node_id: str, node_name: str, contexts: list[str]
         lambda number, _: GetUsage(number, contexts),
         UsageIs,
         lambda message, _: message.usage,
-        level=feature_levels.V0_8,
+        level=feature_levels.CONTEXT_USAGE,
     )
     request.node_id = node_id
     return request
@@ -203,7 +203,7 @@ def set_retention(name: str, max_age_us: int, max_events: int, timeout_us: int) 
         ContextIs,
         _accept_context,
         kind=RequestKind.WRITE,
-        level=feature_levels.V0_3,
+        level=feature_levels.DELETION,
     )
 
 

@@ -58,9 +58,9 @@ class Filter:
     def level(self) -> int:
         """The feature level that a node must know to accept a request with this filter."""
         if self.query is not None:
-            return feature_levels.V0_4
+            return feature_levels.TAGS
         is_large = self.types is not None and len(msgpack.packb((self.types, self.prefix))) > OLD_FILTER_BYTES_MAX
-        return feature_levels.V0_3 if is_large else feature_levels.FIRST
+        return feature_levels.LARGE_FILTERS if is_large else feature_levels.FIRST
 
     def condition(self, checkpoint: str) -> Condition:
         """Return the condition that no event after a checkpoint passes this filter."""

@@ -167,7 +167,7 @@ class PartitionClaim:
         self.rereading = Rereading(rereader)
         self._wants_reads = False  # `_evicted` or `rereading` may need a new read
         self.reporting = Reporting(terms.requested_us, backlogs, terms.ack_interval_us)
-        self.reporting.keeps_waits = granted.level >= feature_levels.V0_3 or bool(backlogs)
+        self.reporting.keeps_waits = granted.level >= feature_levels.RETRY_DELAYS or bool(backlogs)
         self._confirmed_us = terms.requested_us  # when the last request was sent that has renewed the lease
         self.in_doubt = False  # a report got no answer, and may have been applied
 
@@ -632,7 +632,7 @@ class PartitionClaim:
         self.in_doubt, self._confirmed_us = False, max(self._confirmed_us, requested_us)
         if self.state is ClaimState.RELEASING:
             return []
-        if answer.level >= feature_levels.V0_3 and not self.reporting.keeps_waits:  # The cluster was upgraded.
+        if answer.level >= feature_levels.RETRY_DELAYS and not self.reporting.keeps_waits:  # The cluster was upgraded.
             self.reporting.keeps_waits = True
             self._report_delays(requested_us)
         report = self.reporting.confirmed()

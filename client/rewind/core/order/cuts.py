@@ -68,7 +68,7 @@ class CutRequest(Request):
       `deletions_request` uses it to reject leaders whose cluster map is out of date.
 
     It fails with `DeadlineExceeded` while a partition has no leader, and with `InvalidArgument` for a future time
-    or below feature level `V0_3`.
+    or below feature level `CUTS`.
     """
 
     __slots__ = ("after", "at_least", "find_ends", "lagging", "origin", "partitions", "until", "whole_microsecond")

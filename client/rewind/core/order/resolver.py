@@ -132,7 +132,7 @@ class Resolver:
     def _request(self, node_id: str, partitions: list[int], clock: int) -> Request:
         # Once the cluster has the feature level for cuts, a node that answers `INVALID` has merely not learnt that yet.
         # So the request is then retried.
-        has_level = self._routing.level >= feature_levels.V0_3
+        has_level = self._routing.level >= feature_levels.CUTS
         request = Request(
             "one order over all partitions",
             REQUEST_TIMEOUT_US,
@@ -142,7 +142,7 @@ class Resolver:
             target=RequestTarget.LEADER,
             partition=partitions[0],
             retry_codes=frozenset({Code.INVALID} if has_level else ()),
-            level=feature_levels.V0_3,
+            level=feature_levels.CUTS,
         )
         request.node_id = node_id
         return request

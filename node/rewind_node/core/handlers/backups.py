@@ -43,7 +43,7 @@ class BackupRequests:
     def _check_level(self, client: Client, request: int) -> bool:
         """Return whether the cluster's feature level allows backups. If not, send the refusal."""
         cluster_map = self._state.cluster_map
-        obstacle = level_obstacle(cluster_map, feature_levels.V0_3)
+        obstacle = level_obstacle(cluster_map, feature_levels.BACKUPS)
         if obstacle:
             # A backup begins with a `Cut` request, which needs this level too. So the cluster has the level, and only
             # this node's map lags. `NOT_READY` sends the client to another node.

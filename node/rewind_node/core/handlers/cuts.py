@@ -107,10 +107,10 @@ class Cuts:
     def _refusal(self, message: Cut) -> tuple[Code, str] | None:
         """Return why this node does not serve a request, or None."""
         cluster_map = self._state.cluster_map
-        if obstacle := level_obstacle(cluster_map, feature_levels.V0_3):
+        if obstacle := level_obstacle(cluster_map, feature_levels.CUTS):
             if cluster_map.first_changes() or not is_map_current(self._state):
                 return Code.CONTEXT_LAGGING, "this node does not know the cluster's feature level yet; retry"
-            return Code.INVALID, f"resolved timestamps need level {feature_levels.V0_3}: {obstacle}"
+            return Code.INVALID, f"resolved timestamps need level {feature_levels.CUTS}: {obstacle}"
         if message.context not in (WHOLE_LOG, DELETIONS) and message.context not in cluster_map.contexts:
             return missing_context_error(cluster_map, message.context)
         if self._unanswered >= REQUESTS_MAX:

@@ -13,9 +13,9 @@ LAGGING = Code.CONTEXT_LAGGING, "the cluster's feature level is about to rise, o
 
 def query_refusal(state: State) -> tuple[Code, str] | None:
     """Return why a read or subscription by query cannot be served, or None."""
-    if not (obstacle := level_obstacle(state.cluster_map, feature_levels.V0_4)):
+    if not (obstacle := level_obstacle(state.cluster_map, feature_levels.TAGS)):
         return None
-    return LAGGING if _may_lag(state) else (Code.INVALID, f"queries need level {feature_levels.V0_4}: {obstacle}")
+    return LAGGING if _may_lag(state) else (Code.INVALID, f"queries need level {feature_levels.TAGS}: {obstacle}")
 
 
 def awaits_level(state: State, run: AppendRun) -> bool:
@@ -24,7 +24,7 @@ def awaits_level(state: State, run: AppendRun) -> bool:
     Otherwise the run's validation refuses it for good.
     """
     if run.condition or PACKED_TAGS_KEY in run.events:
-        level = feature_levels.V0_4
+        level = feature_levels.TAGS
     else:
         level = run.deletion.level if run.deletion else feature_levels.MARKS if run.marks else 0
     return state.cluster_map.level < level and _may_lag(state)

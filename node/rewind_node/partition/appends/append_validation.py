@@ -88,13 +88,13 @@ class AppendValidator:
             raise InvalidArgumentError(f"{subject} level {level}: {obstacle}")
 
     def _check_prefix(self, context: ContextInfo, single: AppendRun, condition: ConditionRow) -> None:
-        self._require_level("conditions need", feature_levels.V0_4)
+        self._require_level("conditions need", feature_levels.TAGS)
         is_partitioned = context.partition is None
         if obstacle := prefix_obstacle(condition.prefix, single.streams, is_partitioned=is_partitioned):
             raise WrongPartitionError(obstacle) if is_partitioned else InvalidArgumentError(obstacle)
 
     def _check_tag_count(self, count: int) -> None:
-        self._require_level("tags need", feature_levels.V0_4)
+        self._require_level("tags need", feature_levels.TAGS)
         if count > APPEND_TAGS_MAX:
             raise TooLargeError(f"an append with {count} tags is over the limit of {APPEND_TAGS_MAX}")
 

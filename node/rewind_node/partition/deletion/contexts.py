@@ -57,7 +57,7 @@ def deletion_changes(cluster_map: ClusterMap, name: str, number: int) -> list[Ch
 
 def retention_changes(cluster_map: ClusterMap, message: SetRetention) -> list[Change]:
     """Return the changes that set a context's retention (none if it is missing), or raise `InvalidArgumentError`."""
-    if blocker := level_obstacle(cluster_map, feature_levels.V0_3):
+    if blocker := level_obstacle(cluster_map, feature_levels.DELETION):
         raise InvalidArgumentError(blocker)
     number = cluster_map.context_numbers.get(message.name)
     if number is None:

@@ -118,7 +118,7 @@ class GroupRequestHandler:
     @property
     def _counts_by_context(self) -> bool:
         """Whether all replicas know the limits of level 9. The groups can prove that while this node's map lags."""
-        return self._level >= feature_levels.V0_8 or len(self._index.groups) > GROUPS_MAX
+        return self._level >= feature_levels.GROUPS_BY_CONTEXT or len(self._index.groups) > GROUPS_MAX
 
     # Requests that members and operators send.
 
@@ -144,7 +144,7 @@ class GroupRequestHandler:
             message.start,
             message.max_attempts,
             from_epoch,
-            knows_waits=message.level >= feature_levels.V0_3,
+            knows_waits=message.level >= feature_levels.RETRY_DELAYS,
             counts_by_context=self._counts_by_context,
         )
         self._log(client, message, claim)
@@ -157,8 +157,8 @@ class GroupRequestHandler:
         settle.check()
         if message.waits is not None:
             settle = settle._replace(time_us=self._time_us)
-            if self._level < feature_levels.V0_3:  # older replicas would compute another state
-                needed = feature_levels.V0_3
+            if self._level < feature_levels.RETRY_DELAYS:  # older replicas would compute another state
+                needed = feature_levels.RETRY_DELAYS
                 text = f"delays and backlogs need level {needed}, but this node is at level {self._level}; ask again"
                 self._fail(client, message, Code.NOT_READY, text)
                 return

@@ -15,6 +15,7 @@ from operator import eq
 from struct import Struct
 
 from rewind_cluster.errors import DamagedError, MismatchError
+from rewind_cluster.feature_levels import COMPACT_ROWS
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.page_cache import WAITING
 from rewind_node.storage.base.tables import Pair, ReadAhead, Tables
@@ -129,7 +130,7 @@ class SegmentWriter:
     def __init__(self, store: Store, key: bytes, rows: int) -> None:
         self.key = key
         self._engine = store.engine
-        self._omits_repeats = store.format >= layout.COMPACT_ROWS
+        self._omits_repeats = store.format >= COMPACT_ROWS
         self._filter = StreamFilter.empty(rows)
         self._rows_expected = rows
         self._row_count = 0

@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 from rewind_cluster.entry import ENTRY_FORMAT, HEADER_BYTES, Entry, read_first_index, read_position_and_timestamp
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.feature_levels import COMPACT_ROWS, COMPRESSION
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.compression import plain_size
 from rewind_node.storage.base.damaged_keys import (
@@ -99,7 +100,7 @@ class Store:
     def set_compression(self, *, is_on: bool) -> None:
         """Compress the entries that are written from now on, or stop doing so. Turning it on may commit."""
         if is_on:
-            self.raise_format(layout.COMPACT_ROWS)
+            self.raise_format(COMPRESSION)
         self.engine.compression.is_on = is_on
 
     # The node itself
@@ -419,7 +420,7 @@ class Store:
         """
         table, first, last = layout.log_table(partition), entries[0].first_index, entries[-1].index
         end = max(counted_end(self.engine, partition), last)
-        was_compressed = self.format >= layout.COMPACT_ROWS and has_compressed_rows(self.engine, partition, first, last)
+        was_compressed = self.format >= COMPRESSION and has_compressed_rows(self.engine, partition, first, last)
         size = PIECE_BYTES if self._in_pieces else None
         with self.engine.atomically(), self.engine.compression.rewriting(was_compressed=was_compressed):
             for entry in entries:
@@ -435,7 +436,7 @@ class Store:
 
     @property
     def _block_rows_max(self) -> int:
-        return position_blocks.BLOCK_ROWS_MAX if self.format >= layout.COMPACT_ROWS else 1
+        return position_blocks.BLOCK_ROWS_MAX if self.format >= COMPACT_ROWS else 1
 
     def put_positions(self, partition: int, context: int, rows: Sequence[PositionRow]) -> None:
         """Index the positions that entries gave to their events. They must follow the context's stored ones."""

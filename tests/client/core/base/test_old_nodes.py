@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from rewind import ANY, InvalidArgument, NewEvent
 from rewind.core.base.connection import LEVEL_CURRENT_US, Connection
-from rewind_cluster.feature_levels import V0_4
+from rewind_cluster.feature_levels import TAGS
 
 
 def tagged_append(lab):
@@ -42,7 +42,7 @@ def test_a_call_fails_at_once_if_the_old_node_still_answers(one, begin_call):
 
 def test_a_call_does_not_fail_for_the_release_that_a_node_ran_before_its_restart(one, begin_call, monkeypatch):
     welcomed = Connection.welcomed
-    monkeypatch.setattr(Connection, "welcomed", lambda self, new, now: welcomed(self, replace(new, level=V0_4), now))
+    monkeypatch.setattr(Connection, "welcomed", lambda self, new, now: welcomed(self, replace(new, level=TAGS), now))
     for node in one.cluster.nodes:
         node.clients.clear()
 

@@ -34,7 +34,9 @@ class Run:
         self.random = Random(seed)
         self.log: list[Event] = []
         self.expired = self.fed = 0
-        granted = ClaimIs(0, 1, epoch=1, checkpoint=0, settled=[], attempts=[], replays=[], level=feature_levels.V0_3)
+        granted = ClaimIs(
+            0, 1, epoch=1, checkpoint=0, settled=[], attempts=[], replays=[], level=feature_levels.RETRY_DELAYS
+        )
         self.claim = PartitionClaim(granted, ClaimTerms(Filter(), 10, WINDOW, NOW_US, NOW_US), lambda _: None, None)
         self.answers: deque[tuple[Backlog, BacklogGap | list[Event]]] = deque()
         self.held: list[HeldEvent] = []

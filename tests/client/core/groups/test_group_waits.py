@@ -31,7 +31,7 @@ class Leader:
     """Answers a partition's claims and settlements with a real desk, in place of the fake cluster."""
 
     def __init__(self, lab: Any, partition: int) -> None:
-        self.level = feature_levels.V0_3
+        self.level = feature_levels.RETRY_DELAYS
         self.clock_offset_us = 1_750_000_000 * SECOND_US
         self.groups = GroupTable()
         self.applied = 0
@@ -147,7 +147,7 @@ def test_delays_are_kept_from_the_end_of_an_upgrade_on(one: Any, make_worker: An
     give_back_first(one, first, 60)
     before = dict(leader.state.retry_delays)
 
-    leader.level = feature_levels.V0_3
+    leader.level = feature_levels.RETRY_DELAYS
     one.advance(2 * SECOND_US)
     first.die()
 

@@ -8,6 +8,7 @@ from planted.compaction_scripts import CONTEXT, PARTITION, SCRIPTS, SECRET, up_t
 from planted.compaction_scripts import lab as make_lab
 
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
+from rewind_cluster.feature_levels import DELETION
 from rewind_cluster.protocol.client_messages import Code
 from rewind_cluster.protocol.ranges import Subscribe, SubscriptionEnded
 from rewind_node.partition.deletion import compaction, entry_compaction
@@ -105,7 +106,7 @@ def test_the_data_format_rises_before_the_first_gap_is_stored(lab):
 
     lab.until(lambda: lab.replica(lab.follower).index.snapshots.horizon)
 
-    assert int.from_bytes(lab.follower.state.store.node_value("format")) == layout.LEVEL_5_RECORDS
+    assert int.from_bytes(lab.follower.state.store.node_value("format")) == DELETION
 
 
 def test_a_replica_whose_state_differs_from_a_snapshot_keeps_its_log_and_says_so(lab):

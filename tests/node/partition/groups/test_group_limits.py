@@ -6,7 +6,7 @@ import pytest
 from histories import group_model
 from histories.logs import StoredEntry, views_of
 
-from rewind_cluster.feature_levels import V0_7, V0_8
+from rewind_cluster.feature_levels import ERASED_FIELDS, GROUPS_BY_CONTEXT
 from rewind_cluster.group_records import Claim, Delete, Replay, Reset, Settle, pack_operation
 from rewind_cluster.protocol.client_messages import Code, CreateContext, Failed
 from rewind_cluster.protocol.group_messages import ClaimGroup, Park, ResetGroup
@@ -122,16 +122,16 @@ def test_a_group_that_was_refused_below_level_9_stays_refused_when_the_log_is_ap
     monkeypatch.setattr(controller, "LEVEL_INCREASE_DELAY_US", 100_000)
     for module in (group_table, group_requests):
         monkeypatch.setattr(module, "GROUPS_MAX", 2)
-    cluster = make_cluster(3, partitions=1, level=V0_7).start()
+    cluster = make_cluster(3, partitions=1, level=ERASED_FIELDS).start()
     ask_leader(cluster, 0, CreateContext, "second", False)
     cluster.until(lambda: all(2 in host.state.map.contexts for host in cluster.hosts))
 
     before = [is_created(cluster, *key) for key in [(1, "a"), (1, "b"), (2, "early")]]
-    restart(cluster, V0_8)
+    restart(cluster, GROUPS_BY_CONTEXT)
     ask_leader(cluster, 1, ClaimGroup, 1, 2, "claimed", ONE, 0, 3)
-    cluster.leader(1).state.map.level = V0_7  # as at a new leader whose map lags
+    cluster.leader(1).state.map.level = ERASED_FIELDS  # as at a new leader whose map lags
     after = [is_created(cluster, *key) for key in [(1, "c"), (2, "reset"), (2, "third")]]
-    restart(cluster, V0_8)
+    restart(cluster, GROUPS_BY_CONTEXT)
     cluster.turns(500)
 
     assert (before, after) == ([True, True, False], [False, True, False])

@@ -9,9 +9,10 @@ from node_storage.segments import put_segment, run_of, segments_of
 
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import PAIRS
+from rewind_cluster.feature_levels import COMPACT_ROWS
 from rewind_cluster.names import STREAM_BYTES_MAX, checksums_of
 from rewind_node.storage.base.disk_reserve import DiskSpace
-from rewind_node.storage.base.layout import COMPACT_ROWS, FILTERS, SEGMENTS, STREAMS, U64_MAX
+from rewind_node.storage.base.layout import FILTERS, SEGMENTS, STREAMS, U64_MAX
 from rewind_node.storage.base.tables import KEY_BYTES_MAX, Tables
 from rewind_node.storage.index import stream_blocks
 from rewind_node.storage.index.segment_catalogue import SEGMENT_NUMBER_MAX

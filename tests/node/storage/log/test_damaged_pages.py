@@ -12,6 +12,7 @@ from node_storage.searching import files_with
 
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.feature_levels import DELETION
 from rewind_node.partition.repair import Repair, RepairPhase
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.layout import U64
@@ -161,7 +162,7 @@ def test_rows_that_cannot_be_put_where_they_belong_stay_where_they_were(
 def test_a_log_is_unchanged_by_a_write_that_meets_a_corrupt_page_halfway(tmp_path: Path, log: Any, method: str) -> None:
     entries = [log.entry(bytes([number]) * 4100) for number in range(100)]  # Each has a small second piece.
     store = Store(LmdbEngine.open(tmp_path))
-    store.raise_format(layout.LEVEL_5_RECORDS)
+    store.raise_format(DELETION)
     filled(store, entries)
     last_piece = store.engine.last(layout.PIECES)
     store.engine.close()

@@ -6,7 +6,8 @@ from random import Random
 import pytest
 
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.base.layout import COMPACT_ROWS, POSITIONS, seal
+from rewind_cluster.feature_levels import COMPACT_ROWS
+from rewind_node.storage.base.layout import POSITIONS, seal
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.log import position_blocks
 from rewind_node.storage.log.position_blocks import KEY, unpack_block

@@ -6,6 +6,7 @@ from planted.plant import Change, Plant, planted
 
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.feature_levels import DELETION
 from rewind_cluster.raft.membership import Member, Membership
 from rewind_node.formation.log_report import read_log_report
 from rewind_node.partition.applied.snapshots import SnapshotState
@@ -31,7 +32,7 @@ def spans(store):
 def entries(store, log):
     """Store ten entries of two pieces each, of which 3 to 7 are then replaced by a gap, and return the originals."""
     entries = [log.entry(bytes(5000)) for _ in range(10)]
-    store.raise_format(layout.LEVEL_5_RECORDS)
+    store.raise_format(DELETION)
     store.put_replica_state(1, STATE)
     store.append_entries(1, entries)
     store.rewrite_entries(1, [gap_of(entries, 3, 7)])

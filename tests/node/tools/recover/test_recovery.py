@@ -16,7 +16,7 @@ from rewind_node.exits import RemovedNodeError
 from rewind_node.health.status import status
 from rewind_node.placement.controller import current_situation
 from rewind_node.state.last_backup import LastBackup
-from rewind_node.storage.base.layout import LEVEL_5_RECORDS, U64, log_table
+from rewind_node.storage.base.layout import U64, log_table
 from rewind_node.storage.data_directory import read_format
 from rewind_node.storage.log.store import Store
 
@@ -92,7 +92,7 @@ def test_the_data_format_is_raised_with_the_bootstrap_record_and_not_before(make
     site.start()
     site.cluster.until(lambda: host.state.cluster_id)
 
-    assert before < read_format(host.engine) == LEVEL_5_RECORDS
+    assert before < read_format(host.engine) == feature_levels.LINEAGE
 
 
 @pytest.mark.slow

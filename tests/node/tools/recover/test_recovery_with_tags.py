@@ -3,19 +3,18 @@
 import pytest
 
 from rewind_cluster import feature_levels
-from rewind_node.storage.base.layout import TAGGED_ENTRIES
 
 
 @pytest.mark.parametrize("number", [0, 2], ids=["first seed", "last seed"])
 def test_a_survivor_with_data_format_6_waits_until_older_seeds_are_upgraded(site, number):
     survivor = site.hosts[number]
     lost = [host for host in site.hosts if host is not survivor]
-    site.cluster.until(lambda: survivor.state.store.format >= TAGGED_ENTRIES)
+    site.cluster.until(lambda: survivor.state.store.format >= feature_levels.TAGS)
     site.stop()
     for host in lost:
         host.wipe()
     site.recover(survivor, lost=tuple(host.name for host in lost))
-    lost[0].level = feature_levels.V0_3
+    lost[0].level = feature_levels.LINEAGE
 
     for host in site.hosts:
         host.start()

@@ -15,12 +15,12 @@ from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.backups.reader import BackupFile
 from rewind_cluster.backups.writer import ChainWriter
 from rewind_cluster.control_records import ContextDeletion, FeatureLevelChange, SettingChange
-from rewind_cluster.feature_levels import V0_7, V0_8
+from rewind_cluster.feature_levels import COMPACT_ROWS, ERASED_FIELDS
 from rewind_cluster.util.formatting import shown_time
 from rewind_node.exits import ForeignClusterError, UsageError
 from rewind_node.storage.base.compression import is_compressed, plain_size
 from rewind_node.storage.base.errors import StorageFullError
-from rewind_node.storage.base.layout import COMPACT_ROWS, POSITIONS
+from rewind_node.storage.base.layout import POSITIONS
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.position_blocks import unpack_block
 from rewind_node.storage.log.prepared import (
@@ -350,9 +350,9 @@ def test_a_backup_of_a_higher_feature_level_needs_a_newer_program(history, engin
 def test_all_history_gets_the_layout_of_the_level_at_the_restored_time(history, engine, reaches_level):
     chain = history.new_chain()
     history.grow_backup(4, chain=chain)
-    history.change(FeatureLevelChange(V0_7))
+    history.change(FeatureLevelChange(ERASED_FIELDS))
     before_us = history.now_us
-    history.change(FeatureLevelChange(V0_8))
+    history.change(FeatureLevelChange(COMPACT_ROWS))
     history.back_up(chain)
 
     until_us = restore(history, engine, None if reaches_level else before_us).until_us
@@ -386,7 +386,7 @@ def compressed_forms(engine):
 
 def test_a_restore_compresses_all_history_and_needs_less_room_if_the_setting_is_on_at_its_time(history, engine):
     history.padding = bytes(800)
-    history.change(FeatureLevelChange(V0_8))
+    history.change(FeatureLevelChange(COMPACT_ROWS))
     history.grow(60)
     history.change(SettingChange("compression", "zstd"))
     on_us = history.now_us
@@ -410,7 +410,7 @@ def test_a_restore_compresses_all_history_and_needs_less_room_if_the_setting_is_
 
 def test_a_standby_follows_the_setting_of_compression_also_after_its_restart(history, engine):
     history.padding, chain = bytes(800), history.new_chain()
-    history.change(FeatureLevelChange(V0_8))
+    history.change(FeatureLevelChange(COMPACT_ROWS))
 
     for step in ("start", "zstd", "", "start", "off", "start"):
         if step in ("zstd", "off"):

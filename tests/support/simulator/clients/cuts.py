@@ -40,7 +40,7 @@ class CutRecorder:
 
 def knows_cuts(host: Host) -> bool:
     """Return whether a host runs a program to which `Cut` may be sent."""
-    return host.node is not None and host.node.state.me.level >= feature_levels.V0_3
+    return host.node is not None and host.node.state.me.level >= feature_levels.CUTS
 
 
 def current_timestamp(host: Host, ahead_us: int = 0) -> int:

@@ -91,7 +91,9 @@ def _record_of(message: Any) -> SentRecord | None:
     """Return a message as the log would store it, or None if it is only a heartbeat."""
     key = message.context, message.group
     if isinstance(message, ClaimGroup):
-        return Claim(*key, message.member, message.start, message.max_attempts, 0, message.level >= feature_levels.V0_3)
+        return Claim(
+            *key, message.member, message.start, message.max_attempts, 0, message.level >= feature_levels.RETRY_DELAYS
+        )
     if isinstance(message, ResetGroup):
         return Reset(*key, message.checkpoint)
     if isinstance(message, ReplayParked):

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 from rewind_cluster import feature_levels
 from rewind_node.storage.base.compression import COMPRESSED_TABLES, is_compressed
-from rewind_node.storage.base.layout import COMPACT_ROWS
 from rewind_node.storage.base.tables import TABLE_END
 from simulator.faults.elastic import newest_map, order
 from simulator.plan import Plan
@@ -33,7 +32,9 @@ def switch_now_and_then(world: World, plan: Plan) -> None:
     def poll() -> None:
         if (cluster_map := newest_map(world)) is not None:
             is_on = cluster_map.settings.compression
-            assert not is_on or cluster_map.level >= feature_levels.V0_8, "compression is on below its feature level"
+            assert not is_on or cluster_map.level >= feature_levels.COMPRESSION, (
+                "compression is on below its feature level"
+            )
             if random.random() < (OFF_CHANCE if is_on else ON_CHANCE):
                 order(world, "set", {"name": "compression", "value": "off" if is_on else "zstd"})
 
@@ -48,4 +49,6 @@ def _count_rows(world: World) -> None:
         rows = (row for name in tables for row in host.engine.scan(name, b"", TABLE_END, stored=True))
         world.tally[ROWS] += (count := sum(is_compressed(value) for _, value in rows))
         if count and host.node is not None:
-            assert host.node.state.store.format >= COMPACT_ROWS, "an older version would open compressed rows"
+            assert host.node.state.store.format >= feature_levels.COMPRESSION, (
+                "an older version would open compressed rows"
+            )

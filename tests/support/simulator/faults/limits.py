@@ -51,7 +51,7 @@ def with_limits(plan: Plan) -> Plan:
 def _set_limits(world: World, limits_of: Callable[[str], ContextLimits]) -> bool:
     """Ask the leader of partition 0 to limit all contexts, and return whether there is one."""
     host = world.leader(CONTROL)
-    if host is None or (known := host.node.state.map).level < feature_levels.V0_8 or known.first_changes():
+    if host is None or (known := host.node.state.map).level < feature_levels.CONTEXT_LIMITS or known.first_changes():
         return False
 
     def validate() -> list[ContextLimits]:

@@ -68,7 +68,7 @@ def draw_plan(seed: int) -> Plan:
         if each.kind == "remove" and random.random() < 0.3:
             faults.append(Fault(each.at_us, "slow-apply", tuple(hosts), SLOW_APPLY_US, 0))
     if random.random() < UPGRADE_CHANCE:
-        shape = replace(shape, old_level=feature_levels.V0_3)
+        shape = replace(shape, old_level=feature_levels.DELETION)
         faults += [Fault(random.randint(*UPGRADES_US), "upgrade", (host,), 0, 0) for host in hosts]
     if seed % 2 == 0:
         random = source(seed, "combinations")

@@ -17,11 +17,11 @@ from histories.uncompacted import events_of
 from rewind.calls.calls import Calls
 from rewind.errors import ConditionFailed, ContextNotFound
 from rewind.queries import query_rows
+from rewind_cluster import feature_levels
 from rewind_cluster.batches import unpack_runs
 from rewind_cluster.columns import unpack_events
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.feature_levels import V0_4
 from rewind_cluster.protocol.client_messages import CLIENT_CODEC, AppendBatch
 from rewind_cluster.protocol.ranges import unpack_rows
 from rewind_node.partition.applied.applying import EventIndex
@@ -64,13 +64,13 @@ class TagWorkload(DeletionWorkload):
         return TagCaller(machine, self._shared, self._tags)
 
     def _observe_level(self, _: Host) -> None:
-        if self._tags.upgraded_us is None and self._world.level >= V0_4:
+        if self._tags.upgraded_us is None and self._world.level >= feature_levels.TAGS:
             self._tags.upgraded_us = self._world.now_us
             self._world.tally["upgrades from level 5"] += bool(self._world.shape.old_level)
 
     def _check_sent(self, address: str, frames: Sequence[bytes]) -> None:
         node = next(host.node for host in self._world.hosts if host.address == address)
-        if node is None or node.state.me.level >= V0_4:
+        if node is None or node.state.me.level >= feature_levels.TAGS:
             return
         message = CLIENT_CODEC.decode(frames[0])
         runs = unpack_runs(frames[1:]) if isinstance(message, AppendBatch) else ()

@@ -42,13 +42,13 @@ class Code(IntEnum):
     SESSION_UNKNOWN = 7  # refused: the session was never opened here, or was evicted
     SETTLED = 8  # refused: below the session's low-water mark
     DEADLINE_PAST = 9  # refused: arrived after its deadline
-    CONTEXT_NOT_FOUND = 10
-    CONTEXT_LAGGING = 11  # refused: this node does not know the context yet
+    CONTEXT_NOT_FOUND = 10  # final: there is no such context, or it is deleted
+    CONTEXT_LAGGING = 11  # refused: this node does not know the context, or a needed feature level, yet
     INVALID = 12  # final: outside the rules
     TOO_LARGE = 13  # final: over a limit
     WRONG_PARTITION = 14  # final: the stream belongs to another partition
     NOT_READY = 15  # refused: no replica of the partition here, or it cannot serve yet
-    ACCESS_DENIED = 16
+    ACCESS_DENIED = 16  # final: the user lacks the permission
     CONTEXT_EXISTS = 17  # the context exists, but is ordered where a partitioned one was asked for, or the reverse
     BEYOND_HEAD = 18  # a position in the request is beyond the newest event
     DAMAGED = 19  # this replica is under repair: ask another
@@ -105,7 +105,11 @@ class Welcome:
 
 @message(CLIENT_CODEC, 3)
 class Refused:
-    """The node drops the connection's state. `code` is a short word for the reason, `text` a sentence."""
+    """The node drops the connection's state. `code` is a short word for the reason, `text` a sentence.
+
+    `code` is `version`, `cluster`, `founding`, `access`, `overloaded` or `malformed`. `founding` means that the node
+    has not bootstrapped, or that it does not know the key and has not caught up with partition 0.
+    """
 
     code: str
     text: str
@@ -136,7 +140,10 @@ class Pong:
 
 @message(CLIENT_CODEC, 7)
 class ClusterKeysAre:
-    """Unsolicited, on an encrypted port: the current and upcoming public keys of the nodes' client ports."""
+    """Unsolicited, on an encrypted port: the current and upcoming public keys of the nodes' client ports.
+
+    A client whose `Hello` had credentials gets them after `Welcome`, and whenever they change.
+    """
 
     keys: Items[str]
 
@@ -180,7 +187,11 @@ class ReplicasRow(Row, frozen=True):
 
 @message(CLIENT_CODEC, 11)
 class MapIs:
-    """The cluster map as of partition 0's `index`: a reply or, with request 0, pushed after a change."""
+    """The cluster map as of partition 0's `index`: a reply or, with request 0, pushed after a change.
+
+    Nothing is pushed if only the index, leaders, or the replicas of partitions on other nodes have changed. The map
+    with the higher index is newer. `replicas` omits those that are still being copied.
+    """
 
     request: int
     cluster_id: str
@@ -198,7 +209,11 @@ class MapIs:
 
 @message(CLIENT_CODEC, 12)
 class LeaderIs:
-    """Unsolicited: a partition has a new leader, or none (""). The highest term wins."""
+    """Unsolicited: a partition has a new leader, or none (""). The highest term wins.
+
+    A message that names no node counts only if the known leader sent it, because another node may be alone in its term,
+    or may have forgotten the leader.
+    """
 
     partition: int
     term: int
@@ -207,7 +222,12 @@ class LeaderIs:
 
 @message(CLIENT_CODEC, 13)
 class FindContext:
-    """Asks for a context by name."""
+    """Asks for a context by name.
+
+    It goes to partition 0's leader, which knows whether the context is deleted. Another node answers from its own map
+    for `default`, below level 4, and from half a second after `Hello` on, so that a client which cannot reach the
+    leader can still read.
+    """
 
     request: int
     name: str
@@ -228,7 +248,10 @@ class ContextIs:
 
 @message(CLIENT_CODEC, 15)
 class CreateContext:
-    """Asks partition 0's leader to create a context, or to return it if it exists with the same `ordered`."""
+    """Asks partition 0's leader to create a context, or to return it if it exists with the same `ordered`.
+
+    The reply is `ContextIs`, once the context is committed.
+    """
 
     request: int
     name: str
@@ -242,7 +265,7 @@ class ListContexts:
 
     request: int
     deadline_us: int
-    at_least: int | None = None
+    at_least: int | None = None  # since 0.3.0
 
 
 class ContextRow(Row, frozen=True):
@@ -293,7 +316,10 @@ class SetRetention:
 
 @message(CLIENT_CODEC, 20)
 class OpenSession:
-    """Asks a partition's leader for a session."""
+    """Asks a partition's leader for a session.
+
+    It is answered once committed. Only this client may use the session, or any client if its `Hello` had no ID.
+    """
 
     request: int
     partition: int
@@ -312,7 +338,7 @@ class SessionIs:
 
 @message(CLIENT_CODEC, 22)
 class AppendBatch:
-    """Appends of one session, in order. The further frames hold them; see `rewind_cluster.batches`.
+    """Appends of one session, in order. The further frames hold them, two for each run.
 
     `low`: the client has the results of all lower sequence numbers. `epoch` counts the client's rounds of (re)sends to
     this partition: after refusing one append of an epoch for routing or load, a node refuses the rest of it.
@@ -343,6 +369,9 @@ class AppendsDone:
       code too, even if `expected` is `actual` or any version.
     - STALE_MARK: mark, value, actual, logged.
     - EVENTS_DELETED: stream, expected, the stream's first remaining version, logged.
+    - CONDITION_FAILED or UNDECIDED: "", the condition's `after`, the first matching position or 0, logged.
+    - INVALID because an event is stored with the same type and data, but differs in a tag that the condition names: a
+      text, the stream, the event's ID in hex, and its version.
     - NOT_LEADER: the leader's node ID or "", and the term.
     - STORAGE_FULL or OVERLOADED because of a context's limit: a text, the context's name, and the `Limit`. The send
       epoch then ends only for that context.
@@ -364,7 +393,7 @@ class AppendsDone:
 class ReadStream:
     """Asks for a stream's events.
 
-    It reads forward from after version `after`, or in reverse from version `after` (None: from the newest).
+    It reads forward from after version `after`, or in reverse from version `after`. None means the whole stream.
     A `fresh` read is linearizable, and only the leader serves it. Any replica serves other reads. `at_least` is a
     position that the replica must have applied. With `leader_only`, a replica that does not lead refuses the read even
     if it is not fresh. Nodes before 0.8.0 ignore that.
@@ -391,7 +420,8 @@ class StreamIs:
     A row is a whole append to the stream: its first event's version, position and timestamp, which rise by one with
     each event, and the events as in `rewind_cluster.columns`. The first and last row may hold events beyond what was
     asked for. If `more`, ask again from the last version on. `version` is the stream's version when the chunk was read,
-    and `position` the context's newest position in this partition at that time.
+    and `position` the context's newest position in this partition at that time. An append of over 1 MiB may come in
+    pieces.
 
     The events below `first_version` are missing, and the chunk skips them. Those below `truncated` were deleted, and
     the others have expired. `expired` is the context's low watermark: the position of its last expired event.
@@ -453,7 +483,7 @@ class StreamsAre:
     """Names of streams. `more`: ask again after `last_examined`, or if that is "" after the last of `names`."""
 
     request: int
-    names: Items[str]
+    names: Items[str]  # without deleted streams
     position: int
     more: bool
     clock: int = 0
@@ -485,6 +515,8 @@ class Operate:
     """Asks partition 0's leader to run an admin operation: `rewind_cluster.planning.operations` has the verbs.
 
     `dry_run`: only report what would be done.
+
+    Further verbs are in `rewind_cluster.planning.limits` and `rewind_cluster.access.operations`. Arguments are texts.
     """
 
     request: int
@@ -496,7 +528,10 @@ class Operate:
 
 @message(CLIENT_CODEC, 43)
 class OperateDone:
-    """The effects of an operation or a dry run: `lines` for people, `result` for programs."""
+    """The effects of an operation or a dry run: `lines` for people, `result` for programs.
+
+    `result` ends with `map_index`: a status with at least that index reflects the change.
+    """
 
     request: int
     lines: Items[str]
@@ -505,7 +540,11 @@ class OperateDone:
 
 @message(CLIENT_CODEC, 44)
 class ReadLog:
-    """Asks any replica for committed log entries `first` to `last`, for a backup. It waits until it has `first`."""
+    """Asks any replica for committed log entries `first` to `last`, for a backup. It waits until it has `first`.
+
+    Partition 0 can be read too. The request fails with NOT_READY if `first` is not committed there by the deadline, but
+    the wait for the `copy-share` throttle may outlast the deadline. A reply has about 1 MiB.
+    """
 
     request: int
     partition: int
@@ -537,7 +576,11 @@ class BackupProblem(StrEnum):
 
 @message(CLIENT_CODEC, 46)
 class NoteBackup:
-    """Reports that a backup holds everything up to `timestamp`, or a `BackupProblem` at the timestamp `found_at`."""
+    """Reports that a backup holds everything up to `timestamp`, or a `BackupProblem` at the timestamp `found_at`.
+
+    It goes to each node, which stores the highest timestamp, capped at its wall clock. A problem comes with timestamp
+    0, is `damage`, `rollback`, `copy` or `no-room`, and lasts until a recovery point after `found_at`.
+    """
 
     request: int
     timestamp: int
@@ -555,7 +598,10 @@ class BackupNoted:
 
 @message(CLIENT_CODEC, 50)
 class Failed:
-    """A request was refused. `node_id` and `term`: the partition's leader as this node knows it, "" and 0 for none."""
+    """A request was refused. `node_id` and `term`: the partition's leader as this node knows it, "" and 0 for none.
+
+    With the code OPEN, the request is in doubt instead.
+    """
 
     request: int
     code: int

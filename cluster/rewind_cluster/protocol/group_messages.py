@@ -101,12 +101,12 @@ class AttendGroup:
     partition: int
     context: int
     group: str
-    member: bytes  # its ID
+    member: bytes  # its ID, 16 random bytes
     label: str  # its name for operators
     holds: Items[Number]  # the partitions that it owns or is claiming, ascending
     leaving: bool  # it is shutting down, and wants no partitions
     deadline_us: int
-    wanted: Wanted | None = None  # None if its filter is over `WANTED_BYTES_MAX`
+    wanted: Wanted | None = None  # None if its filter is over `WANTED_BYTES_MAX`, 32 KiB
 
 
 @message(CLIENT_CODEC, 61)
@@ -166,7 +166,7 @@ class ClaimGroup:
     start: int  # a group that is new to the partition begins after this position
     max_attempts: int
     deadline_us: int
-    level: int = feature_levels.FIRST  # the member's; below `RETRY_DELAYS` the group rewinds to its earliest backlog
+    level: int = feature_levels.FIRST  # the member's; below 5, delays are dropped and backlogs are rewound
 
 
 @message(CLIENT_CODEC, 63)
@@ -230,7 +230,7 @@ class SettleGroup:
     replayed: Items[Number]  # the parked positions whose replay was acknowledged
     release: bool  # this last report ends the claim
     deadline_us: int
-    waits: Waits | None = None  # only once a reply has shown that the cluster has feature level `RETRY_DELAYS`
+    waits: Waits | None = None  # only once a reply has shown that the cluster has feature level 5
     may_wait: bool = False  # no delivery waits for the reply, so the leader may delay it by up to `SETTLE_TICK_US`
     seen_position: int = 0  # These two are as in `Subscribe`. Outcomes of lost events must not settle new ones.
     seen_timestamp: int = 0
@@ -255,7 +255,7 @@ class GroupRow(Row, frozen=True):
     """A group in one partition."""
 
     group: str
-    owner: bytes  # `NO_MEMBER` while nobody holds it
+    owner: bytes  # empty (`NO_MEMBER`) while nobody holds it
     epoch: Number
     checkpoint: Number
     head: Number  # the context's newest position
@@ -318,6 +318,8 @@ class ResetGroup:
     """Moves a group's checkpoint, so later events are delivered (again). Ends the claim; creates a missing group.
 
     Parked positions up to it stay parked; those beyond are forgotten, because they will be delivered.
+
+    The reply is `GroupDone`.
     """
 
     request: int
@@ -330,7 +332,10 @@ class ResetGroup:
 
 @message(CLIENT_CODEC, 69)
 class DeleteGroup:
-    """Deletes a group in a partition. Fails with HELD while a member is alive; succeeds if there is no such group."""
+    """Deletes a group in a partition. Fails with HELD while a member is alive; succeeds if there is no such group.
+
+    The reply is `GroupDone`.
+    """
 
     request: int
     partition: int

@@ -91,12 +91,12 @@ class EventsAre:
     deletions: int = 0
     crowded: bool = False
     congested: bool = False
-    through_timestamp: int = 0
+    through_timestamp: int = 0  # also in a heartbeat; 0 if the position is not reached, has expired or lies in a gap
 
 
 @message(CLIENT_CODEC, 26)
 class Consumed:
-    """An acknowledgement up to `through`, for flow control.
+    """An acknowledgement up to `through`, for flow control. There is no reply.
 
     A client MUST send it before it waits for more events, unless the last `EventsAre` had `current_us` and reached the
     replica's newest position. Such a node sends a heartbeat as soon as it lacks credit for a newer event.
@@ -115,7 +115,14 @@ class Unsubscribe:
 
 @message(CLIENT_CODEC, 28)
 class SubscriptionEnded:
-    """This node cannot go on serving a subscription: resume elsewhere. `code` and `text` as in `Failed`."""
+    """This node cannot go on serving a subscription: resume elsewhere. `code` and `text` as in `Failed`.
+
+    - NOT_READY: the node has no replica, is stopping, or has seen no leader for 3 s, and then refuses new ones too.
+    - DAMAGED: the replica is under repair.
+    - CONTEXT_LAGGING: the node does not know the context yet.
+    - OVERLOADED: the connection or the node is at its limit of feeds.
+    - INVALID or TOO_LARGE, which are final: the types, the query or the prefix are invalid.
+    """
 
     subscription: int
     code: int
@@ -166,7 +173,7 @@ class AllIs:
     position: int
     more: bool
     clock: int = 0
-    last_timestamp: int = 0
+    last_timestamp: int = 0  # 0 for an empty range, and from a node below level 5
     expired: int = 0
     deleted: int = 0
     withheld: int = 0
@@ -272,6 +279,10 @@ class Cut:
     `clock` 0 means now: the rows then cover everything that was acknowledged before the request was sent. With the
     context `WHOLE_LOG`, positions are log indexes. With `DELETIONS`, a data partition's position is the index of its
     leader's map, and `waiting` is set while deleted data may still be in files. Both allow partition 0 too.
+
+    `WHOLE_LOG` is 0, and `DELETIONS` is 2³². The one reply comes when all partitions that the node still leads have
+    their rows. The request fails with INVALID below level 5, with CONTEXT_LAGGING if the node does not know the level
+    or the context yet, with CONTEXT_NOT_FOUND, and with OVERLOADED beyond 8,192 waiting requests.
     """
 
     request: int

@@ -59,7 +59,7 @@ class GetUsage:
     """Asks a node of level 9 or more for its part of the usage of these contexts."""
 
     request: int
-    names: Names
+    names: Names  # up to 100
 
 
 @message(CLIENT_CODEC, 87)

@@ -21,9 +21,11 @@ This page is generated from the classes in `cluster/rewind_cluster/protocol/`. R
 
 A message is a msgpack array of its code, and then its fields in the order shown. A [structure](#structures) is an array
 of its fields, which begins with a code only if one is shown. Older versions may omit the fields that have a default.
-`None` in a description means nil, and `uint` is an unsigned integer of up to 64 bits.
+`None` in a description means nil, and `uint` is an unsigned integer of up to 64 bits. Types in parentheses are the
+items of an array.
 
-A client's request is answered with `Failed`, or with the message of the next code unless its description names another.
+A client's message that has the field `request` is answered with `Failed`, or with the message of the next code unless
+its description names another.
 """
 SCALARS: dict[type[schema.Type], str] = {
     schema.AnyType: "any",

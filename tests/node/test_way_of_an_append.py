@@ -1,15 +1,13 @@
-"""The files that `docs/internals/node.md` has a reader open, to follow an append, are there and say what they own."""
+"""The files that the manual has a reader open, to follow an append, are there and say what they own."""
 
 import ast
 import re
-from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
+from manual import ROOT, manual_text
 
 
 def test_each_step_of_an_append_is_where_the_manual_says() -> None:
-    manual = (ROOT / "docs/internals/node.md").read_text("utf-8")
-    steps = re.findall(r"^\| \d+ \| `([a-z_/]+\.py)` \| `(\w+)` \|", manual, re.MULTILINE)
+    steps = re.findall(r"^\| \d+ \| `([a-z_/]+\.py)` \| `(\w+)` \|", manual_text(), re.MULTILINE)
 
     modules = {path: ast.parse((ROOT / path).read_text("utf-8")) for path, _ in steps}
 

@@ -2,6 +2,10 @@
 
 A *chain* is a full backup with its increments, and a *recovery point* is a time up to which it has all events. A chain
 that cannot be verified never keeps the others from being verified.
+
+Neither `verify` nor `list` contacts a node, and both name what they cannot read. With `--latest` or `--until`, `verify`
+falls back to another chain as a restore does, and exits with 0 if one is intact up to that time. A wrong key or an
+unreachable repository exits with 1, but is not recorded as damage.
 """
 
 import re

@@ -9,6 +9,13 @@ These rules keep the last good copy, also while other runs work in the same repo
    known to be damaged. It must have passed a verification within the last day, and its files must still be readable.
 3. A chain is deleted only if the cluster's logs continue it, because after a rollback it may hold lost events.
 4. Files are deleted newest first, so what a crash leaves is a valid, shorter chain.
+
+Pruning needs no free space and no successful run. Chains are ordered by the cluster's timestamps. For `--keep` and
+`--full-every`, the present is the earlier of the cluster's time and this machine's, so one clock that is ahead deletes
+nothing. A run warns if they differ by five minutes.
+
+Overlapping runs can leave a hole in a chain that is being pruned, which `list` shows. A reported recovery point stays
+restorable until a later one is.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -3,6 +3,9 @@
 A *chain* is a full backup with its increments. It is *clean* if it began after the deleted data was gone from the
 nodes, which its headers record. The check does not trust the run before it. It lists the whole repository, and counts
 every other stored byte as *remains*. Nothing outside the cluster's own folder is ever deleted.
+
+`rewind backup purge` needs the same credentials and key as `run`. `run --full --keep 0s`, without `--every`, does the
+same but does not wait for the nodes, and only warns about files that show no relation to this cluster.
 """
 
 from collections.abc import Iterator, Sequence

@@ -3,6 +3,8 @@
 A *chain* is a full backup with its increments. It is *complete* once the full backup has finished, and only then has a
 `listed_until_us`. A *cut* is a time up to which all logs are final. Methods that return `BackupSteps` are
 generators, which yield the futures that they wait for (`rewind.backup.runtime`).
+
+Each run lists the whole newest chain. That takes about 750 bytes of memory per file, and on S3 a request per 1,000.
 """
 
 from collections.abc import Sequence

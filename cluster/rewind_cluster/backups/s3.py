@@ -33,7 +33,7 @@ IDLE_S = 20.0  # S3 closes idle connections after about this long, and a firewal
 EXPECT_BYTES_MIN = 1024 * 1024  # Sending a smaller file in vain costs less than asking first.
 # These answers may concern one object or the whole service.
 AMBIGUOUS_CODE = re.compile(r"AccessDenied.*|KMS\..*|InternalError|InvalidObjectState|NoSuchKey|403|404")
-SAMPLE_FILES = 8  # So many other files are tried after a refused read. Each costs a request.
+SAMPLE_FILES = 8  # So many other files are tried after a refused read. Then a new one is, if it may be written.
 TEST_FILE = "rewind-read-test"  # It is written if none of them can be read. Listings leave it out.
 UNSUPPORTED_CODES = ("NotImplemented", "501")
 _ROOT_ELEMENTS = {

@@ -1,4 +1,13 @@
-"""Failures of requests to S3: which ones are retried, for how long, and the one line that names the cause."""
+"""Failures of requests to S3: which ones are retried, for how long, and the one line that names the cause.
+
+These are retried for a minute: a code for throttling or a timeout, status 429 or 5xx, a broken, refused or silent
+connection, and missing credentials from a container's service, a `credential_process` or
+`AWS_EC2_METADATA_SERVICE_ENDPOINT`. After a failure of the network, the next request makes a new connection. An expired
+or invalid token or key is retried once, after the credentials were read again.
+
+A machine's own metadata service that fails at the start cannot be told from none. `AWS_METADATA_SERVICE_NUM_ATTEMPTS`
+sets how often it is asked.
+"""
 
 import os
 import re

@@ -39,7 +39,7 @@ class Situation:
     # The nodes that are not connected now, or whose feature level differs from the map's.
     unconfirmed: Collection[str] = ()
     broken_links: Collection[tuple[str, str]] = ()  # Pairs of other nodes that respond, but cannot reach each other.
-    outdated: Collection[str] = ()  # The nodes whose data directories had gone back in time, by their last reports.
+    outdated: Collection[str] = ()  # The nodes that were reverted to a disk snapshot, by their last reports.
 
 
 class Layout:

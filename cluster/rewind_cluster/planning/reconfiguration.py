@@ -10,6 +10,15 @@ would be lost with one disk.
 
 While a desired voter is not ready, a change starts only if it makes the group more fault tolerant and demotes no
 responsive voter.
+
+Joint consensus begins when the learners to be promoted, and a majority of the new voters, have caught up. Each
+responsive new voter must have answered the last heartbeat, and a caught-up one must reach a majority of them. If that
+majority then loses its logs, the group is lost, as it would be just after the move.
+
+Joint consensus lasts for one commit, or in partition 0 for a tenth of a second. A leader that is being removed
+transfers leadership meanwhile, and its successor waits up to a second to learn which voters respond. If the old leader
+is elected again, it ends joint consensus itself and steps down. The group returns to the old voters if a new one
+becomes unresponsive or its disk is full, unless the new voters still tolerate more failures.
 """
 
 from collections.abc import Collection

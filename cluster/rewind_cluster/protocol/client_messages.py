@@ -100,7 +100,7 @@ class Welcome:
     ping_interval_us: int
     clock: int
     level: int = FIRST  # the node's feature level
-    consent: bytes = b""  # on an unencrypted port, for holders of the cluster key: see `ClusterKey.consent`
+    consent: bytes = b""  # proves that the port is unencrypted on purpose: see `ClusterKey.consent`
 
 
 @message(CLIENT_CODEC, 3)

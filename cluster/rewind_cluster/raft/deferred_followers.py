@@ -14,6 +14,9 @@ A node's leaders share what they learn, as `FastestNodes`, and their heartbeats 
 entry after a heartbeat decides for all partitions, and the node's entries travel in one message and share one fsync.
 
 A ReadIndex round needs only a majority too, so it skips the deferred followers, with the same timeout.
+
+If a chosen follower's connection drops, the leader sends to all at once. A partition does not adopt the node's choice
+of a follower that owes it an answer. Followers count as listening, and so are not deferred, until they say otherwise.
 """
 
 from collections.abc import Sequence

@@ -139,7 +139,10 @@ class _AppendHead(Struct, frozen=True, array_like=True, tag=3):
 
 
 class InlineAppend(Struct, frozen=True, array_like=True, tag=3):
-    """An `Append` with the bytes of its entries, which are not verified yet."""
+    """An `Append` with the bytes of its entries, which are not verified yet.
+
+    Without entries it only checks whether the logs match at `prev_index`.
+    """
 
     term: Term
     prev_index: Number

@@ -34,7 +34,7 @@ def probe_longer_logs(state: State, sender: str, rows: Iterable[ReplicaReport]) 
 def _begin_new_term(replica: Replica, holder: ReplicaId) -> None:
     """Transfer leadership, because committed entries may be in a gap, which has a term but no digests to compare.
 
-    The holder comes last. As a leader it could bring its events back unreported, after readers have missed them.
+    That follower is last. As a leader it could bring its events back unreported, after readers have missed them.
     """
     for target in sorted(replica.raft.membership.voters, key=lambda voter: voter == holder):
         if replica.transfer(target):

@@ -6,6 +6,9 @@ so they never meet a conflict.
 
 The last committed entry decides, because its digest covers all entries before it. If that entry is corrupt here, or
 lies inside a leader's gap of the same term, earlier ones are compared instead, in doubling steps.
+
+A different digest or term marks the replica as diverged. So does a leader's log that ends before that entry, once the
+others have been in sync for as long as a discard needs. A deposed leader cannot stay that short for so long.
 """
 
 from collections.abc import Callable, Mapping

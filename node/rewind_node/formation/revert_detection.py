@@ -1,4 +1,4 @@
-"""Detection of a data directory that has gone back in time, and the decision to discard it.
+"""Detection of a data directory that was reverted to a disk snapshot, and the decision to discard it.
 
 A node on a reverted snapshot has forgotten votes and acknowledgements. With a node that lags, it could elect a leader
 that lacks acknowledged events. Only its *witnesses* can know that; see `rewind_node.state.write_counts`. The rules:
@@ -11,9 +11,20 @@ that lacks acknowledged events. Only its *witnesses* can know that; see `rewind_
   another address than the witnessed one is a copy, and exits.
 - It discards its data and joins as a new node once every partition has had a majority in sync without it for a while,
   and its leader has all that is committed here; see `outdated_logs`.
-- It waits for an operator instead if it has *taken part* since it went back, because no witness was reachable. Events
-  may be lost then. Its welcome says so to the witness, which keeps its whole logs, even the entries that it does not
-  know to be committed.
+- It waits for an operator instead if it may have voted or acknowledged writes since the revert (`has_taken_part`),
+  because no witness was reachable. Events may be lost then. Its welcome says so to the witness, which keeps its whole
+  logs, even the entries that it does not know to be committed.
+
+A node may have voted if it has counted after the witnessed time, or in this process before it met the witness, or if
+its map has no other node. The wait after a start is limited because two of three nodes must be able to start.
+
+A node discards nothing while it is being removed or shutting down, or below feature level 2, at which no new node could
+take its replicas over. One without replicas needs neither that level nor the majorities. The data is deleted at once,
+because it may hold erased events. A drained node is replaced by a drained one.
+
+With a corrupt row or `--original`, a node adopts the witnessed counts until all members have answered, because a false
+alarm would stop a sound node. It cannot do so after an upgrade, because an earlier disk snapshot looks the same. The
+rows name their cluster, so they are void after a recovery, but stay in force after `recover --undo`.
 """
 
 from collections.abc import Callable, Sequence
@@ -113,7 +124,7 @@ class RevertDetector:
     # This node's own count.
 
     def begin_run(self) -> None:
-        """Give further counts a new run ID. The clock differs even if the machine's memory was put back."""
+        """Give further counts a new run ID. The clock differs even if the machine's memory was reverted."""
         self._run = xxh3_64_intdigest(b"%b %d" % (self._state.nonce, self._state.now_us))
 
     def count(self) -> bool:
@@ -143,7 +154,7 @@ class RevertDetector:
     # As a witness.
 
     def reported(self, sender: NodeInfo, report: PeerStatus) -> None:
-        """Store a member's count. A program that has none may have gone back and caught up, so the row is dropped."""
+        """Store a member's count, or drop it if the program has none, and so may have caught up after a revert."""
         state = self._state
         if report.writes is None:
             self._counts.forget(sender.id)

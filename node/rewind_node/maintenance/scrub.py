@@ -2,6 +2,9 @@
 
 A *pass* goes through the node's partitions in ascending order. On a large node it takes days, so its progress is
 stored, and it goes on after a restart.
+
+It skips the indexes, and the entries that a log gains meanwhile. It fetches only its log's own pages, because their
+neighbours belong to other logs, and would be evicted before the scrub reaches those.
 """
 
 from collections.abc import Hashable

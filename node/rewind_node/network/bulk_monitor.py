@@ -8,6 +8,10 @@ A link is *stalled* while a follower answers heartbeats on the main link, but no
 no append is acknowledged, no hello is answered, and the kernel gets no more of its backlog through. Such a link is
 given up after a timeout. A proxy's buffers can hide the progress of a slow link, so the next one gets twice the time,
 but no more than a very slow link would need for all that was sent on it.
+
+Links are checked once a second. After a link is given up, the leader probes the follower and sends the entries again.
+Once all large appends have arrived, the timeout becomes twice the longest stall that the link has survived, and at
+least 4 s.
 """
 
 from collections.abc import Callable

@@ -1,8 +1,8 @@
 """The stored commit indexes of a node's replicas, and the marks of those that have diverged.
 
-Raft itself need not store a commit index. But after another node has gone back in time, a leader may lack committed
-entries, and only a replica that knows them as committed can refuse to truncate them. The applied index does not
-suffice: it is up to ten seconds old after a crash, and a repair resets it.
+Raft itself need not store a commit index. But after another node was reverted to a disk snapshot, a leader may lack
+committed entries, and only a replica that knows them as committed can refuse to truncate them. The applied index does
+not suffice: it is up to ten seconds old after a crash, and a repair resets it.
 
 A row names its replica and its cluster, so it is void after a recovery, and for a later replica with another log.
 """

@@ -1,4 +1,11 @@
-"""Key usage: the keys and clients that each node has seen since its start. Nodes exchange this in `PeerAccess`."""
+"""Key usage: the keys and clients that each node has seen since its start. Nodes exchange this in `PeerAccess`.
+
+A running client learns addresses and keys from the nodes, so an outdated credentials file fails only at its next start.
+Clients from 0.3.0 on therefore report the first nine of its `servers`. `rewind node remove`, `rewind node replace` and
+the `security:` lines of the status name the users whose `servers` include a node that is leaving, has left or has
+moved. Renew such a file, or edit it and restart the application. An address that no node has ever advertised, such as a
+load balancer's, is assumed to work. Those in a URL or in `REWIND_SERVERS` are not checked.
+"""
 
 from collections import Counter
 from collections.abc import Iterable

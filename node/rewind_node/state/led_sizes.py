@@ -1,4 +1,8 @@
-"""The sizes of contexts in the partitions that a node leads, added up for its metrics."""
+"""The sizes of contexts in the partitions that a node leads, added up for its metrics.
+
+Only about 2,048 sizes are looked up at once, so with hundreds of limits and dozens of partitions they can be a minute
+old.
+"""
 
 from collections.abc import Sequence
 from itertools import islice, repeat

@@ -1,8 +1,8 @@
 """The last event that a reader has *seen*, by which it notices that the cluster has lost events.
 
-If disks go back in time, new events get the positions of lost ones, but other timestamps. Only proof counts as a loss:
-a leader that has confirmed its leadership lacks the position, or a replica has another timestamp there. So a position
-whose event is deleted or has expired proves nothing.
+After a revert to disk snapshots, new events get the positions of lost ones, but other timestamps. Only proof counts as
+a loss: a leader that has confirmed its leadership lacks the position, or a replica has another timestamp there. So a
+position whose event is deleted or has expired proves nothing.
 """
 
 from typing import NamedTuple

@@ -10,4 +10,8 @@ reads events again only after a deletion, or when it has no contact with an up-t
 - `rewind.core.reading.rereader`: leases, and reading events again.
 - `buffer`: the rule for subscriptions.
 - `read`: the rule for `read` and `read_all`.
+
+The rule covers prefetched pages, receive buffers, merges, the history of shared feeds, and a member's window, where a
+deleted event counts as acknowledged. Time in send queues and sockets counts, and so does a replica's lag, after which
+events are read again from the leader.
 """

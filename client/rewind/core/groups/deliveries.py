@@ -10,6 +10,10 @@ When an exception ends the member, the events that may have caused it get a degr
 attempt, and the last attempt parks the event. `LIKELY` counts an attempt too, but never the last one. `SHARED` is for a
 batch that failed as a whole, and counts none. Such events become *suspects*, and the next owner *isolates* them: it
 delivers each of them alone.
+
+After four seconds without contact, a member cannot know whether it still owns a partition. `ack`, `nack` and `park`
+then wait for at most five seconds or the store's timeout, and return True if they still do not know. A group object
+that is garbage-collected leaves the group.
 """
 
 from collections.abc import Callable

@@ -3,6 +3,11 @@
 The innermost frame of the traceback that refers to delivered events was processing them. Events that other threads and
 tasks held at that moment are not blamed. Ctrl-C, `SystemExit` and task cancellation are deliberate, so they blame no
 event.
+
+After those or a normal `close`, events in flight are redelivered with the same attempt number. If an exception leaves
+the `with` block and no frame holds an event, each partition's first event in flight is suspected. An event counts as
+part of a batch if its frame held several, or if it is the last of several that its thread or task has in flight. A
+replayed event that crashes its consumer is parked again at once.
 """
 
 from collections import deque

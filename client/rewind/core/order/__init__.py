@@ -1,4 +1,4 @@
-"""One order over all partitions of a context: by timestamp, then partition, then position.
+"""The total order over all partitions of a context: by timestamp, then partition, then position.
 
 Timestamps ascend within a partition, so the client only has to merge. It delivers an event once no partition can
 produce an earlier one. A busy partition shows that by its next event. For an idle one, its leader gives a resolved

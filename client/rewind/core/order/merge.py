@@ -1,4 +1,4 @@
-"""The merge of a context's partitions into one order, and the checkpoint of its consumer.
+"""The merge of a context's partitions into a total order, and the checkpoint of its consumer.
 
 The caller adds each partition's events in *ranges* of consecutive positions, and raises the *watermark*: a timestamp up
 to which it has added all events of all partitions.

@@ -1,4 +1,4 @@
-"""`read_all` in one order: a cut fixes where each partition ends, and the partitions are merged up to there.
+"""`read_all` in total order: a cut fixes where each partition ends, and the partitions are merged up to there.
 
 A *cut* is a timestamp at or below which no partition stamps further events; see `rewind.core.order.cuts`. The merge
 delivers events up to its *watermark*, the timestamp up to which those of all partitions have arrived.

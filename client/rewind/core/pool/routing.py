@@ -84,7 +84,7 @@ class Routing:
         return True
 
     def doubt_leader(self, partition: int) -> None:
-        """Let the next report replace a partition's leader, whatever its term. Terms fall if disks go back in time."""
+        """Let the next report replace a partition's leader, whatever its term. Terms fall if disks are reverted."""
         self._leaders[partition] = Leader(0, self.leader(partition).node_id)
 
     def learn_map(self, message: MapIs, reported_by: str) -> list[int]:

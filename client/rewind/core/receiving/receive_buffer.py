@@ -16,6 +16,8 @@ event is the last: a filter may empty all of those ranges. So the last buffered 
 arrives or all partitions are complete. Its range counts as consumed meanwhile, because the next range may need the
 window. If the incomplete partitions make no progress for `HOLD_US`, the event is released, so that one failing
 partition does not block the others.
+
+A released event comes with `caught_up` false, which turns true later. After either, no event is held back again.
 """
 
 from abc import ABC, abstractmethod

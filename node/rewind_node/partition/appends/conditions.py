@@ -2,6 +2,13 @@
 
 A check never waits, and does a bounded amount of work. If that does not suffice it is *undecided*: the append is
 refused, and the client reads the events itself and tries again from a later position. See `docs/internals/tags.md`.
+
+The applied events and the overlay each get a check's budget, and a check takes at least one step.
+
+If the matching event has one of the append's IDs, the leader reads the neighbouring positions, and returns the first
+result if the append repeats them in the same streams. The check is undecided while that event is unapplied. Nodes have
+no index of IDs, which would need a row for every event. An append that differs only in a tag that its condition names
+gets `INVALID`, also if it expects versions: after a conflict, its caller would write the event twice.
 """
 
 from collections.abc import Iterator

@@ -2,6 +2,7 @@
 
 A rate is a token bucket for each node, which may go into *debt*: an append of any size passes while its context has
 none, and is paid for afterwards. `rewind_node.core.handlers.held_appends` holds the appends that come meanwhile.
+An append that is refused for its contents is charged too.
 
 No limit stops a deletion or an append of marks alone, because they are the way out. Nor does one stop an attempt that
 is in doubt, whose client could otherwise never learn the outcome.

@@ -1,6 +1,8 @@
 """The overlay: a context's events that the leader has accepted and not yet applied, listed by tag and by type.
 
 Append conditions search it after the applied events, so that they see the whole log, including this turn's drafts.
+
+A context's first condition creates the overlay, and it is never rebuilt from the log.
 """
 
 from collections import deque

@@ -17,6 +17,10 @@ versions that it must read again. They are still unsettled, although the checkpo
 A *claim* makes a member the group's only consumer in this partition, its *owner*. `head` is always the newest position
 of the group's context. A *replay* is one more delivery of a parked event, at an operator's request. `room` is the
 number of further events that the group may park.
+
+An owner that released its claim, or had nothing in flight, costs no event an attempt. A replay that keeps crashing its
+consumers ends after the claim's maximum of attempts, and the event stays parked with that reason. A new owner gets the
+rest of each delay, which a releasing owner reports by its own monotonic clock.
 """
 
 from bisect import bisect_right

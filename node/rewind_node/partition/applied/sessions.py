@@ -7,6 +7,8 @@ The table is a function of the log alone: every replica that has applied the sam
 low-water marks and answers, regardless of its clock. It is kept in memory and, run by run, in the store.
 
 Theory: Ongaro, "Consensus: Bridging Theory and Practice", 6.3 (implementing linearizable semantics).
+
+A session's owner is read from the entry that opened it, or from the newest log snapshot if that is later.
 """
 
 from bisect import bisect_left, bisect_right

@@ -5,6 +5,12 @@ acknowledgements that is right, because a position means the same in every child
 each *backlog* (a range of one stream's versions that the group must read again) must stay in only one child.
 Replicas cannot decide that on their own, because they compact their logs at different times. So the leader decides, and
 logs a `Prune` for each group before it serves any.
+
+Applying an operation from a split entry flags its group for that. A prune also ends the old claim, so new members wait
+for no lease.
+
+A child lacks the groups of its siblings' ordered contexts, so it may accept a group or park an event that its parent
+refused at a limit. Its state then differs from the inherited log snapshots, and it compacts only under one of its own.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator

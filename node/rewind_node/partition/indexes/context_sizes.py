@@ -7,6 +7,9 @@ rows in the same commit. Nothing is stored before data format 9, because an olde
 Entries that an older version has applied are *uncounted* at first, and are counted in the background. So are all
 entries if the count proves wrong. The row of context 0 has the checkpoint's index, the sum of the other rows, and the
 range of the uncounted entries.
+
+The count proves wrong if a row is missing, a count would become negative, or a crash has interrupted a repair that
+fetched compacted entries. Counting runs within `copy-share`. Until it ends, a size is too low and shown as incomplete.
 """
 
 from collections import defaultdict

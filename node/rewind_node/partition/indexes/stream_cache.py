@@ -11,6 +11,9 @@ defragmentation. They stay correct until one of these happens, and are dropped t
 - A low watermark that reaches their first event is applied.
 - A compacted entry is applied, because it may lack such records.
 - Their replica is closed, for repair or removal.
+
+The least recently used stream is evicted. A stream's version still comes from the index, and a linearizable read still
+waits for its round. A read from the cache does not notice later corruption of the disk; the scrub does.
 """
 
 from bisect import bisect_right

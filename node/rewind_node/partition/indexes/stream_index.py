@@ -12,6 +12,9 @@ same bytes. An append therefore costs almost nothing here, and a checkpoint move
 Rows at or below a context's watermark are ignored. A stream that has no other rows is *forgotten*, and its name may be
 used again from version 1. The new stream's first row replaces old rows in the fresh table, and merges drop them from
 the segments. Rows of truncated events stay until the log is compacted, because compaction finds the entries by them.
+
+With the native module, the stored rows of recently read short streams are kept until the next checkpoint. A read that
+has waited for the disk, and the append after it, then search no segment.
 """
 
 from bisect import bisect_left, bisect_right

@@ -6,6 +6,9 @@ missing row can give a wrong answer.
 Its rows are kept in the stream index, whose checkpoints, merges and expiry serve them too. They have positions in the
 place of versions, and *keys* that no stream can have as its name. A row covers one of the runs of a large entry, or,
 with length 0, a whole entry.
+
+A step of a read ends at the shortest reach of all matches, because rows beyond that are not all known. A match without
+tags needs a scan before the context's first tagged entry. Lookups and decoded tags count towards a reply's cost.
 """
 
 from collections.abc import Iterable, Iterator

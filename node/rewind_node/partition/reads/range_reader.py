@@ -17,6 +17,9 @@ hidden on the way out of it, so a deletion need not invalidate it.
 
 A *run* is a record batch, the consecutive appends of one session. A *gap* is an entry that replaces compacted ones. A
 *split* entry comes from a restore that has divided a partition, and has holes where events went to a sibling partition.
+
+Each reader charges its own cost, so a reply has about 1,400 single appends with the native module and 60 without. A
+read by query scans for a client below feature level 5, which must stop at a deleted event.
 """
 
 from collections import OrderedDict

@@ -8,6 +8,10 @@ Small rows shrink only with a dictionary. All frames use one that is part of the
 
 Frames have no checksum, because the entry's own cover the decompressed bytes. A value that cannot be decompressed is
 returned as it is, and fails those like any other corrupt row.
+
+A frame is decompressed and compared before it is stored, because a bug of the library would corrupt all replicas alike.
+If it differs, the row stays plain. No other kind of frame header is opened, so a flipped bit can claim 65,791 bytes at
+most. A row of more than half a page counts as a whole one.
 """
 
 import threading

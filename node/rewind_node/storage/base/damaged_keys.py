@@ -7,6 +7,9 @@ therefore checks that position when it finds no more rows, and so do readers if 
 The corrupt rows are those whose value does not match the key (by checksum, in most tables). Partitions share tables, so
 such a row may belong to another partition, whatever its key says. Before a range is deleted, the keys around it are
 therefore restored. Only a row that may be the range's own, and is still out of order, is deleted by cursor position.
+
+A key is restored from a piece's copy, or by finding the flipped bit with the checksum. Failing that, a row outside the
+range only gets a key that is in order, and stays corrupt for its own replica to find.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

@@ -5,6 +5,10 @@ that it must still make: terms, votes, the indexes of committed entries, and log
 
 The database file shrinks only with a defragmentation, but LMDB reuses the pages that deletions have freed. They count
 as free space, so a node accepts appends again after replicas have been moved off it.
+
+Index rows that are only in memory count as used. Free space is measured after each of LMDB's commits, and until the
+next a follower drops the entries that would not fit, which its leader sends again. An append must leave three quarters
+of the reserve, and a merge begins only if its output fits above the reserve.
 """
 
 import os

@@ -11,6 +11,14 @@ attempts only page numbers and keys are kept, so repeated work sees new deletion
 * **The time budget.** Once attempts have blocked for `BUDGET_S`, their lookups raise until the next `poll`. This alone
   keeps turns short where predictions are impossible or wrong.
 * **Progress.** An owner that keeps stopping at the same places, because its pages are evicted again, may block instead.
+
+`posix_fadvise` reports no completion, so a page that has come and gone looks as if it were on its way, and requests are
+repeated. `cachestat` could tell the two apart, but needs Linux 6.5. If no page comes for a second, predictions are
+suspended for 4 s, then 16 s, and so on.
+
+A stream's read awaits its index blocks and then its records, and a read by tags with few matches waits for more. A scan
+of the log first requests the index row of its next read, because the log's pages would fill the disk's queue. The
+journal requests its next pages too, because the kernel must read an evicted page before a part of it is written.
 """
 
 import math

@@ -7,6 +7,13 @@ Each table is copied in key order, so the new file holds a prefix of it, and eve
 there. A second pass compares the two files. Nothing here writes to the old file, so any failure only abandons the copy.
 
 Rows are copied in their stored form, so none grows. While compression is on, plain ones are compressed.
+
+The switch comes right after a commit. The draft gets the row `defragged` and is synced. The old file absorbs the
+journal, which is deleted with `lock.mdb`. Then the draft is renamed over the old file, with a sync of the directory
+before and after, so a crash leaves one complete file. A thread closes the old one.
+
+A difference, corruption, a repair or a lack of room abandons the run, so the draft counts as free space. If `shard-0`
+is on another file system than its parent, the draft is in `shard-0/defrag/`.
 """
 
 import os

@@ -5,6 +5,10 @@ about each page before it reads it. The pages that the open transaction has chan
 
 It also copies rows from that map, which is faster than LMDB's binding. LMDB never overwrites a page of its last commit,
 and `changed_keys` tells which of its rows are out of date.
+
+A page then takes one minor fault instead of two, and a search for a block does not read the next one too. Such rows are
+verified like any others. Each commit drops the trees' roots. The map takes address space of up to twice the file's
+size, and tools such as `top` count a page twice if both maps have it.
 """
 
 import os

@@ -5,6 +5,8 @@ headroom it gets them even if another file has taken the last byte of the file s
 
 The file's size does not change, so no reader of the file notices. Where the file system cannot allocate ahead, or
 copies on write, there is no such protection.
+
+XFS allocates ahead by itself, so there the node gives back what exceeds the headroom.
 """
 
 import ctypes

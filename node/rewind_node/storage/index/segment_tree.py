@@ -13,6 +13,10 @@ Under retention a segment is dropped whole once its last entry has expired, and 
 events. An expired stream and a new one that reuses its name may both have rows here, but never in the same segment.
 
 A merge needs room for a second copy of its segments. Without that room it is postponed, which only slows lookups.
+
+A lookup checks the filters, newest first, and reads one block, or usually none for a stream that does not exist. Shared
+checksums add one false positive in 100 for every 43 million streams in the cluster. A merge moves 128 rows per turn, or
+four for each row applied. It drops expired rows once their watermark is checkpointed.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

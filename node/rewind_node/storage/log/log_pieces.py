@@ -12,6 +12,9 @@ takes a whole page of the entry's bytes until they run out, and the remaining pi
 The entry's digest proves that its pieces are complete, belong to it, and are in order. It does not cover their keys,
 and one corrupt key can misdirect LMDB's binary search, which then misses valid rows too (see `damaged_keys`). So each
 piece's value ends with a copy of its key: a row whose key differs from that copy is the corrupt one.
+
+Three values can still exceed a page: a session's results for some hundred appends, a consumer group with many parked
+events, and the free list after the deletion of a format 3 entry of over 2 MB.
 """
 
 from collections.abc import Iterable, Iterator

@@ -7,6 +7,9 @@ A *row* describes one entry, and a *block* is a value with consecutive rows. Its
 
 Before data format 9 every block has one row. Both numbers of a row count from the block's start, so a row is found and
 read without adding up the others. A row whose numbers do not fit begins a new block.
+
+A checkpoint fills up the context's last block first, so quiet partitions have full blocks too. A block is verified
+before it is changed, and a corrupt one makes the replica rebuild its indexes.
 """
 
 import struct

@@ -9,6 +9,9 @@ ones. Joined, their values are:
     for each term: term 8, first index 8
     the digest of the entry before the last term's first 16
     CRC-32 of all that 4
+
+They change in the commit that adds or removes a term's first entry. If the digest fits at a start, only later terms are
+searched. Otherwise the whole log is searched once, and the rows are rewritten.
 """
 
 from collections.abc import Sequence

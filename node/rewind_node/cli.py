@@ -114,16 +114,29 @@ def run(**flags: object) -> int:
 )
 @click.option("--cluster", metavar="ID", help="The cluster to recover. Without it nothing is changed.")
 @click.option("--lost", multiple=True, metavar="NODE,…", help="The nodes whose data is gone for good.")
-@click.option("--snapshot-time", metavar="TIME", help="After a rollback: a time shortly before the oldest snapshot.")
+@click.option("--snapshot-time", metavar="TIME", help="After a revert: a time just before the oldest disk snapshot.")
 @click.option("--verify", is_flag=True, help="Read every entry first. A damaged log counts up to the damage.")
 @click.option("--accept-loss", multiple=True, metavar="P,…", help="Go on without a voter's log of these partitions.")
 @click.option("--undo", is_flag=True, help="Revert the preparation, before the new cluster has started.")
 @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @_offline_flags
 def recover(**flags: Any) -> None:
-    """Prepare a stopped node to recover a cluster that has lost its majority, or was rolled back.
+    """Prepare a stopped node to recover a cluster that has lost its majority, or was reverted to disk snapshots.
 
     Run the same command on every node, then start them all. They bootstrap a new cluster from the best logs.
+
+    TIME is in ISO 8601, and in UTC by default. It removes no event, and only limits which checkpoints stay valid. A
+    seed never counts as lost, so a replacement may have a name from --lost. Two survivors that cannot reach each other,
+    and name each other as lost, become two clusters.
+
+    --accept-loss can delete acknowledged events. It cuts a damaged log at the damage, which in a compacted log is often
+    the start. Of different histories it keeps the highest term and index, and no old checkpoint stays valid.
+
+    A prepared node ignores the options partitions and bootstrap. If it has logs, it joins no running cluster, but keeps
+    them and exits with code 5. Repeating the command after the new cluster has started does nothing.
+
+    JSON keys: source_cluster, node, prepared, lost, survivors, logs (partition, index, term, time, voter, damaged),
+    missing (partitions without an intact log), retentions (context, max_age_seconds, max_events).
     """
     from rewind_node.tools import recover as command  # noqa: PLC0415
     from rewind_node.tools.options import resolve_offline  # noqa: PLC0415 - see the module's docstring
@@ -157,6 +170,19 @@ def restore(**flags: Any) -> None:
     """Fill an empty data directory from the backup at URL: a directory, or s3://BUCKET/PREFIX.
 
     Restore every seed to the same time, then start them all. They bootstrap a cluster with a new ID.
+
+    An interrupted restore resumes, also with another --until, but cannot go back before a time that it has completed. A
+    node does not start on an unfinished restore, and never joins a running cluster with a restored directory. If a file
+    is damaged, another chain that covers the time is used, but never an earlier time. Missing files at a chain's end go
+    unnoticed, so check the printed time.
+
+    With more seeds than replicas, each restores only its share. It needs that disk space, and 200 MB of memory plus 3
+    bytes for each append. With --split, --only and --json use the new numbers of the partitions.
+
+    JSON keys: source_cluster, until, partitions, restored, events, bytes, seconds, undone (users, tokens, deletions).
+    If there are any: contexts_with_retention, separated_appends (count, and the newest one's time and names), and up to
+    200,000 undone_deletions (time, context, stream, versions, fields, and kind: delete_context, delete, truncate, erase
+    or erase_fields).
     """
     from rewind_node.tools.options import resolve_offline  # noqa: PLC0415 - see the module's docstring
     from rewind_node.tools.restore import command  # noqa: PLC0415
@@ -169,14 +195,16 @@ def restore(**flags: Any) -> None:
 
 @command_line.command()
 @click.argument("file", type=_ExpandedPath(dir_okay=False, allow_dash=True, path_type=Path))
-@click.option("--add", is_flag=True, help="Rotation, step 1: add a new secret.")
-@click.option("--swap", is_flag=True, help="Step 2: put the new secret first. Run it again to undo.")
-@click.option("--drop", is_flag=True, help="Step 3: delete the old secret.")
+@click.option("--add", is_flag=True, help="Begin a rotation: add a new secret.")
+@click.option("--swap", is_flag=True, help="Put the new secret first. Run it again to undo.")
+@click.option("--drop", is_flag=True, help="Delete the old secret.")
 @click.option("--cancel", is_flag=True, help="Undo --add: delete the new secret.")
 def key(file: Path | str, **flags: bool) -> None:
     """Make the key of a cluster, or rotate it. `rewind status` names the next step of a rotation.
 
     With - as FILE, a new key goes to standard output.
+
+    Nodes reload their key file when it changes, unless it is a pipe.
     """
     from rewind_node.keys import key_file  # noqa: PLC0415 - see the module's docstring
 
@@ -219,7 +247,10 @@ def _discard_output() -> None:
 @click.option("--gateway", is_flag=True, help="Also run an HTTP gateway for other languages, at the first port + 3.")
 @click.option("--memory", is_flag=True, help="Run one node that keeps its events in memory, and needs no Linux.")
 def dev(*, nodes: int, partitions: int, data_dir: Path | None, port_base: int, gateway: bool, memory: bool) -> int:
-    """Run a local cluster of real processes in the foreground. Kill its nodes as you like: they come back."""
+    """Run a local cluster of real processes in the foreground. Kill its nodes as you like: they come back.
+
+    The default number of partitions is for development: `run` has 6, and a `MemoryCluster` in tests has 16.
+    """
     if memory:
         has_nodes = click.get_current_context().get_parameter_source("nodes") is ParameterSource.COMMANDLINE
         if data_dir or (has_nodes and nodes > 1):
@@ -276,6 +307,13 @@ def dump(data_dir: Path, text: str | None, *, events: bool) -> int:
     """Print what a data directory holds, one JSON object per line. The node must not be running.
 
     Exits with 7 if it finds corruption, and with 1 if --search finds its text.
+
+    The dump changes nothing, and continues past corruption. A line's `kind` is state for a replica, entry for a log
+    entry, or damage for a problem. --events adds each event's type, data_base64 and metadata_base64 (msgpack), even for
+    deleted data that is not compacted yet.
+
+    --search verifies nothing, and reads all files in shard-0 and shard-0.*, or exits with 7 if it cannot. It can miss a
+    deleted row that is partly overwritten, and a row that a running node moves meanwhile.
     """
     from rewind_node.tools.dump.dump import dump as dump_directory  # noqa: PLC0415 - see the module's docstring
     from rewind_node.tools.dump.search import TEXT_BYTES_MAX, search  # noqa: PLC0415

@@ -3,6 +3,8 @@
 Rates and latencies are measured by the clients. A rate covers the time from the first client's start to the last
 answer or failure. CPU time and memory are those of the clients and of the nodes on this machine; the figures of other
 nodes are left out, never estimated.
+
+The growth of the data files is given per byte of events. A file first reuses its free space, so only long runs show it.
 """
 
 import statistics

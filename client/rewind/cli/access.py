@@ -78,6 +78,9 @@ def user() -> None:
     """Manage users, their keys and their permissions.
 
     A permission option can be repeated, and a name in it can end in *.
+
+    A command returns when all running nodes have applied the change, and names those that have not. Every user may see
+    the status, but lists only its own contexts. A cluster can have 1,000 users, each with 64 grants and 4 keys.
     """
 
 
@@ -101,7 +104,11 @@ def user() -> None:
 )
 @pass_options
 def add(options: Options, name: str, grants: str, path: str | None, if_exists: str, old_file: str | None) -> None:
-    """Add a user, and write its credentials file."""
+    """Add a user, and write its credentials file.
+
+    The file is TOML, with servers, user, the public cluster-keys, and a secret-key that the cluster never sees. Like a
+    key file, it is readable only by its owner, and overwrites no file. If everybody may read it, it draws a warning.
+    """
     if old_file is not None and if_exists != "replace":
         raise click.UsageError("--unless-valid goes with --if-exists replace")
     _check_output(options, path)
@@ -157,7 +164,10 @@ def grant(options: Options, name: str, grants: str) -> None:
 @_grant_options
 @pass_options
 def revoke(options: Options, name: str, grants: str) -> None:
-    """Revoke permissions, named exactly as they were granted."""
+    """Revoke permissions, named exactly as they were granted.
+
+    Running operations that need them end with AccessDenied, or with OutcomeUnknown if an append may have been written.
+    """
     change(options, "user revoke", f"revoked from {name}: {_describe_grants(grants)}", name=name, grants=grants)
 
 
@@ -178,7 +188,10 @@ def _describe_grants(grants: str) -> str:
 def renew(
     options: Options, name: str | None, path: str | None, *, everybody: bool, now: bool, drop_old: bool, drop_new: bool
 ) -> None:
-    """Rotate a user's key. The old one is valid until --drop-old."""
+    """Rotate a user's key. The old one is valid until --drop-old.
+
+    If users are still connected with an old key, --all --drop-old names them and exits with 1.
+    """
     if (now or path is not None) + drop_old + drop_new > 1:
         raise click.UsageError("--drop-old and --drop-new cannot be combined with each other, --now or --file")
     if everybody == (name is not None):
@@ -284,7 +297,15 @@ def _last_seen(key: Any) -> str:
 @user.command()
 @pass_options
 def log(options: Options) -> None:
-    """Show the audit log of changes to users and tokens."""
+    """Show the audit log of changes to users and tokens.
+
+    Each node's own log has further lines with audit=true: for connections, failed authentications, denied requests, a
+    connection's first use of a context, and which token reads which context from where. Identical lines are logged once
+    a minute, with at most 600 of a kind, or 100 for HTTP.
+
+    A leader also logs every deletion, with its tombstone's type, partition and position, and every change of retention
+    or limits. It does so before the commit, so a failover may have lost that change.
+    """
     rows = [
         {"time": f"{datetime.fromtimestamp(row.pop('time_us') / 1e6, UTC):%Y-%m-%dT%H:%M:%SZ}", **row}
         for row in fetch_rows(options, "user log")
@@ -300,6 +321,9 @@ def unsecure(options: Options) -> None:
     """Let nodes connect to each other without encryption again.
 
     One step in removing the key from a cluster. All nodes must run with `insecure` as well as their key.
+
+    To turn security off, restart each node with `insecure`, run this command, restart each node again, and then once
+    more without `key`. Until this command, `insecure` opens only the client port, and a new node must start without it.
     """
     change(options, "unsecure", "restart each node once; after that their keys can be taken away")
 
@@ -354,7 +378,7 @@ def _unused_path(name: str) -> Path:
 
 @click.group()
 def token() -> None:
-    """Manage HTTP tokens for the dashboard and the metrics."""
+    """Manage access tokens for the dashboard and the metrics."""
 
 
 @token.command("add")

@@ -164,6 +164,20 @@ def run(
 
     The recovery point holds everything that was acknowledged before the run began. An interrupted run is harmless, and
     the next run without --full resumes an interrupted full backup.
+
+    A run reads from followers where possible, and touches only its own cluster's folder. A recovery point has no event
+    without its causes. Damage or a new key starts a new chain. If a full backup does not fit, each run tries it again,
+    warns, and continues the previous chain; raise --full-every to avoid that load. To remove deleted data, use
+    `rewind backup purge` rather than --full --keep 0s, because only a purge waits for the nodes and checks the result.
+
+    With credentials, a run needs a backup key or --no-encryption. To start encrypting, just give a key. New chains use
+    the key file's first secret. --every rereads that file for each run, but needs a restart for new credentials.
+
+    Each recovery point is a file. Stay under 300,000, which is a run every 10 seconds for 28 days. If short-lived
+    programs write, a deletion or expiry can add 170 KB for each partition to an increment, because it logs the last
+    4,096 sessions. Programs that keep one store open avoid this.
+
+    JSON keys, also of `purge`: cluster_id, chain, until, full, events, bytes, stored_bytes, pruned, seconds.
     """
     keys = _keys_for_writing(options, key_file, no_encryption=no_encryption)
     with nullcontext() if every_us is None else as_service(), _opened(url) as repository:
@@ -218,7 +232,11 @@ def purge(
 @click.argument("url")
 @pass_options
 def list_chains(options: Options, url: str) -> None:
-    """List the chains in a repository, and the command that restores each cluster. Needs no node and no key."""
+    """List the chains in a repository, and the command that restores each cluster. Needs no node and no key.
+
+    JSON keys: cluster_id, source_cluster, chain, partitions, since (null from the cluster's beginning), until (null
+    during a full backup), events, files, stored_bytes, key_id, ok, gone_before.
+    """
     with _opened(url, may_write=False) as repository:
         from rewind.cli import backup_work  # noqa: PLC0415 - it needs the extra
 
@@ -239,6 +257,12 @@ def verify(
 
     Exits with 1 if a file is damaged, missing or unreadable, or if there is no backup. The result is left in each
     chain's folder, so after damage the next run starts a new chain.
+
+    It names each damaged file and the last good recovery point. If you put a good copy back, verify everything again.
+    With a key, `verify` and a restore refuse unencrypted files, which anybody could have written; chains from before
+    the key draw a warning. Pruning trusts a verification for a day, and may miss later damage.
+
+    JSON keys: cluster_id, chain, ok, until and events (before any damage), problems (file, text).
     """
     keys, until_us = _read_keys(key_file), None if until is None else (until - EPOCH) // MICROSECOND
     if latest and until:

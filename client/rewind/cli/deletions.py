@@ -33,6 +33,25 @@ def deletions(options: Options, before: str | None, wait_s: float | None) -> int
 
     Exits with 1 while something that was deleted before TIME is not gone. A node removes deleted data about once per
     `defrag-every`: to speed it up, lower that with `rewind settings`. For backups, see `rewind backup purge`.
+
+    Every partition must have a leader. With all nodes up, a deletion is gone within `defrag-every`, plus a minute, one
+    compaction and two defragmentations. STAGE says what a partition waits for:
+
+    compaction: the nodes to compact their logs. If that lasts, look for a lagging, corrupt or outdated replica.
+
+    defrag: the next defragmentation, which follows any repair.
+
+    move: replicas to finish moving, and the old ones to be deleted.
+
+    no-space: room to compact, or for a second copy of the node's data. Enlarge the volume, or see "Shrinking a file
+    without room" in the manual.
+
+    failed: a node whose defragmentations keep failing. Remove the cause that the status names, or see "A replica cannot
+    be repaired" in the runbook.
+
+    down: a node that may have the data. Start it. If it is lost for good, remove it and destroy its disk.
+
+    JSON keys: gone_before, which starts over after a restore or recovery, and waiting (partition, since, stage, nodes).
     """
     try:
         limit = None if before is None else parse_time(before)

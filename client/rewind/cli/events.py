@@ -126,7 +126,7 @@ def _data(text: str | None, file: IO[bytes] | None) -> bytes:
 @click.option("--limit", type=click.IntRange(min=0), metavar="N", help="N events at most.")
 @click.option("--reverse", is_flag=True, help="Newest first.")
 @consistency_option(help="With leader, a read may lag while leaders change; with any, at any time.")
-@click.option("--at-least", metavar="TOKEN", help="Wait until this token's position is reached.")
+@click.option("--at-least", metavar="TOKEN", help="Wait until this consistency token's position is reached.")
 @pass_options
 def read(
     options: Options,
@@ -137,7 +137,11 @@ def read(
     consistency: Consistency,
     at_least: str | None,
 ) -> None:
-    """Print the events of STREAM that are left."""
+    """Print the events of STREAM that are left.
+
+    With --json, an event has the attributes of `Event`, with `timestamp` as a string, and `erased` and `is_tombstone`
+    only if true. Data and metadata are as in an export, with `data_text` beside `data_base64` if the data is text.
+    """
     with options.store() as store:
         event = None
         for event in store.read(
@@ -185,7 +189,9 @@ def context() -> None:
 
 @context.command("create")
 @click.argument("name")
-@click.option("--ordered", is_flag=True, help="Keep all of it in one partition: one order, atomic appends anywhere.")
+@click.option(
+    "--ordered", is_flag=True, help="Keep all of it in one partition: a total order, atomic appends anywhere."
+)
 @pass_options
 def create_context(options: Options, name: str, ordered: bool) -> None:
     """Create the context NAME unless it exists already."""
@@ -269,7 +275,7 @@ def print_context(options: Options, found: Context) -> None:
 @types_option
 @click.option("--tag", "tags", multiple=True, metavar="TAG", help="Only events with this tag; if repeated, with all.")
 @click.option("--prefix", default="", metavar="TEXT", help="Only streams whose names begin with TEXT.")
-@click.option("--ordered", is_flag=True, help="One order over all partitions, causes before their effects.")
+@click.option("--ordered", is_flag=True, help="A total order over all partitions, causes before their effects.")
 @click.option("--skip-expired", is_flag=True, help="Continue with a warning if events expire before they are printed.")
 @pass_options
 def tail(

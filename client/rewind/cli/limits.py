@@ -20,6 +20,15 @@ def limit(options: Options, name: str, max_bytes: str | None, rate: str | None) 
     """Show or set the limits of the context NAME.
 
     A limit that is left out stays as it is, and none lifts it. Limits stay when their context is deleted.
+
+    Limits also survive a restore, a split and a recovery. Up to 1,000 names can have them, and a change takes effect
+    within a second. The error of a refused append has the `context` and the `limit`: max_bytes or rate. No limit stops
+    marks, the records of groups, or an append that is resent after a lost connection.
+
+    For the rate, each event counts 1 KiB more than its size, and an idle context may write one second's worth at once.
+    No append is too large: at 1MB, one of 3 MB is accepted, and the next waits for two or three seconds, or until the
+    rate changes or the node restarts. Small appends that are submitted together count as one, up to 64 KiB or 1,024 of
+    them. An append that is still queued in the client at its deadline fails with Unavailable.
     """
     texts = {key: text for key, text in (("max_bytes", max_bytes), ("rate", rate)) if text is not None}
     try:

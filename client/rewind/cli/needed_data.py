@@ -2,6 +2,10 @@
 
 It reads only the status document, and what that does not show counts against it. An acknowledged event is on a majority
 of a partition's voters, so any other majority has it too, and can go on alone.
+
+The check fails if a partition has no leader, is changing its voters, or will lack a majority on other nodes after a
+move. It also fails if a named or running node has stopped replicas; for a node that is down, its last report to a
+running node counts. A node that a recovery has left out fails the check until a new node has its name.
 """
 
 from collections import defaultdict

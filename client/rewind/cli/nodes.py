@@ -25,6 +25,12 @@ def node() -> None:
     """Manage the cluster's nodes.
 
     To add one, start it with any member's address as a seed: it joins, and gets its share of the partitions.
+
+    A new node with an old node's name takes over its partitions. If the old node returns before they are reassigned,
+    the new node is removed instead.
+
+    With --json, a command that moves data prints operation and its arguments, dry_run, lines (of text), moves (of
+    replicas), leaders, waits (why partitions cannot move) and map_index (the metadata's version).
     """
 
 
@@ -34,7 +40,7 @@ def list_nodes(options: Options) -> None:
     """List the nodes, with their state and their data.
 
     ROOM is the free disk space: how much more a node can store. LEADS and REPLICAS count the partitions that hold
-    events, not partition 0. Nodes of version 0.1 report neither DATA nor ROOM.
+    events, not partition 0.
     """
     with ClusterOperator(options.target) as operator:
         nodes = operator.nodes()
@@ -93,6 +99,12 @@ def remove(
 
     NODE can be up or down. When it has no replicas left, it is removed from the cluster permanently. To remove several
     nodes together, separate their names with commas.
+
+    --wait returns when NODE is out of the cluster, and exits with 1 if the removal is cancelled. NODE then exits with
+    code 8. With its option wait-when-removed, as on Kubernetes, it closes its client and peer ports and stays unready.
+
+    With an empty directory, NODE would join again. If it is its own only seed, it waits instead while a running member
+    lists it as a seed, and otherwise bootstraps a new cluster.
     """
     if missing_ok:
         members = _without_unknown(options, name.split(","))
@@ -130,6 +142,8 @@ def replace(options: Options, name: str, successor: str, *, dry_run: bool, wait_
 
     NODE can be up or down. Replicas of partitions that SUCCESSOR already has go to other nodes. Then NODE is removed
     from the cluster permanently.
+
+    SUCCESSOR gets the replicas whatever its zone. If that differs, run `rewind balance` afterwards.
     """
     request = Operation("node replace", {"node": name, "successor": successor})
     return operate(options, request, _has_left(name), dry_run=dry_run, wait_s=wait_s)

@@ -90,5 +90,11 @@ def balance(options: Options, *, dry_run: bool, wait_s: float | None) -> int:
     """Rebalance replicas and leaders evenly over the nodes.
 
     Rebalancing also starts automatically when a node joins or leaves. Manual moves stay in effect until then.
+
+    A rebalance cannot finish while a node is unresponsive or lacks the disk space for its share, so --wait does not
+    return then, here or in `node undrain`. If a disk is meant to stay small, run `rewind settings balance no`.
+
+    The setting copy-share throttles only busy nodes. A replica is always copied at least twice as fast as its partition
+    grows, if network and disks allow.
     """
     return operate(options, Operation("balance", {}), is_quiet, dry_run=dry_run, wait_s=wait_s)

@@ -60,7 +60,18 @@ def status(
     every node is ready and reaches all others.
 
     COMMIT counts the entries of a partition's log, and so does "behind": an entry holds many events, or none. LEADS
-    leaves out partition 0, which holds the cluster's metadata and no events.
+    counts the partitions that a node leads, except partition 0, which holds the cluster's metadata and no events.
+    TERM is Raft's election term, and PID is the node's process ID.
+
+    STATE is up, joining (no replica yet), draining (shutting down), outdated (reverted to a disk snapshot),
+    unresponsive (connected, but without reports) or down. A replica is quarantined if its data is corrupt, and stopped
+    if its node is outdated or its log has diverged. The first line has the cluster's ID; the log line `started` has
+    only the node's.
+
+    With --json, a node's `duty` is active, drained (in maintenance) or leaving (being removed), and `unheard` lists the
+    nodes from which it gets no messages. --without adds the key `without`, with `nodes`, `safe` and `reasons`.
+
+    --wait and --without count only the reports that arrive after the command starts.
     """
     if watch and (check or wait or without):
         raise click.UsageError("--watch never ends, so it does not go with --check, --wait or --without")

@@ -63,6 +63,8 @@ def support_bundle(options: Options, file: str) -> int:
     FILE gets the settings, and each node's version, status, metrics and recent changes. It has the names and addresses
     of nodes and the names of contexts, groups and users, but no key, token or event. If a node does not answer, the
     file is written with the rest, and the exit code is 1. With - as FILE, the archive goes to standard output.
+
+    JSON keys: file, answered (the nodes that gave their status), missing (a line for each gap).
     """
     if file == STANDARD_OUTPUT and options.as_json:
         raise click.UsageError("the archive and --json cannot both go to standard output: name a file")

@@ -31,6 +31,14 @@ def usage(options: Options, name: str | None) -> int:
 
     The largest comes first. Appends, reads and refusals by a limit count from each node's start. If a figure is
     incomplete, it is marked with >=, and the exit code is 1.
+
+    The command asks every node, and needs no quorum. A silent node, a partition without a leader or an upgrade makes
+    figures incomplete. Users see only the contexts in which they have a permission. A read is one page of events, or
+    one message to a subscription or group.
+
+    JSON keys: name, max_bytes and rate (null for none), bytes, bytes_complete, missing_partitions,
+    uncounted_partitions, appends, appended_bytes, reads, read_bytes, subscriptions, held_seconds, refusals (max_bytes,
+    rate), counters_complete.
     """
     if name is not None:
         arguments.check_context(name)

@@ -14,6 +14,13 @@ An exported line imports to the same bytes. `rewind.formats.line_parsing` is the
     metadata_base64  The msgpack of metadata that JSON would change. It replaces `metadata` and `time`.
 
 A field that is `null` counts as absent, except for `data`. A line with `mark` and `value` is a tracking mark.
+
+`time` is in ISO 8601. Data is respelled only if it would not fit into 1 MiB otherwise. An export writes `data` up to
+500 levels deep, and an import accepts 1,024. Duplicate keys, `NaN`, lone surrogates and integers of over 4,300 digits
+need `data_base64`. Numbers in metadata must fit 64 bits or a double, and keep only their value: `2.50` becomes `2.5`.
+
+An import also accepts arrays, pretty-printed objects, gzip and UTF-16. It refuses more than 15 zero bytes between
+lines, which a crash or an unfinished copy leaves in the place of events.
 """
 
 import base64

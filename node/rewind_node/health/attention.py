@@ -12,6 +12,23 @@ So any one node may be stopped, or lose its disk.
 The lines about failure domains are in `domain_risks`. In a node's row, `duty` is its administrative state (active,
 drained or leaving), `former` means that a new node has taken its name, and `unheard` lists the nodes that it cannot
 reach.
+
+A report or confirmation is recent for 3 seconds, and a process that exits is noticed at once. A replica is *in sync* if
+it has answered its leader within an election timeout, has all that was committed two seconds ago, and is at most about
+8 MiB behind. If a leader can commit nothing for four seconds, the replicas that lack its next entry are not in sync.
+
+Keys, clocks, backups and a failure domain with a majority can need attention too. Such a domain is only a note if the
+placement is pinned or cannot be better. `work` lines never count, and these are only notes:
+
+- A node *waits much for its disk* if its waits for reads added up to 30 s in the last minute.
+- A disk is *much slower* if for about ten seconds its commits took at least 50 ms, and five times as long as those of
+  most nodes. The node then also sends subscribers and backups elsewhere, but not reads with `consistency="any"`. There
+  is no note if most disks are slow, if the partition is hot or has one replica, or if too few nodes are upgraded.
+- A link is *much slower* if for about ten seconds its round trips to most nodes took 50 ms longer than their shortest,
+  and most others had under half that delay. An idle cluster may need 250 ms. Subscribers leave the replicas that lag.
+
+A much slower node gives up even the leaderships that were placed by hand. Its note ends after about ten normal seconds,
+and the leaderships return a minute later.
 """
 
 from collections import Counter, defaultdict

@@ -1,6 +1,10 @@
 """The usage of contexts as this node shows it: on request, in its metrics, and as notes in its status.
 
 Stored bytes are those of the partitions that it leads, so that the sum over all nodes counts each partition once.
+
+That sum is too low while a leader is missing or not scraped, or `rewind_uncounted_partitions` is above 0. The 100
+oldest contexts and those with a limit have their own series. The rest share the label `(other)`, as do deleted contexts
+until they are compacted.
 """
 
 from collections.abc import Iterable

@@ -2,6 +2,9 @@
 
 It comes from the *lineage* in the bootstrap record, which names the source cluster, the nodes that were lost, and each
 partition's *fork point*: the last log entry that the partition has inherited.
+
+The field `origin` has the `kind` (`recovery` or `restore`), `source_cluster`, `time`, the `lost` nodes, and in `ends`
+the time of each fork point.
 """
 
 from rewind_cluster.bootstrap import BootstrapRecord

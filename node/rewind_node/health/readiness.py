@@ -7,6 +7,15 @@ confirmations (`rewind_node.state.in_sync`), which expire. But it does not fail 
 `/readyz?peers` also fails for a minute after another node has vanished. An orchestrator asks only a node's own machine
 whether it is ready. If that machine loses power, the node counts as ready until the machine is given up, and a second
 node may be stopped meanwhile. The survivors know better, so they report the loss as their own.
+
+A node has *vanished* if its connection is down or its reports have stopped for 5 s, unless it got SIGTERM or was
+removed. The minute counts from when it was last ready, so a crash loop does not prolong it. A survivor that restarts
+forgets the loss.
+
+A node is also unready while it is outdated, shutting down, or out of disk space or file descriptors, and, among three
+or more, while it cannot reach a majority. After a start, it waits for a leader in each of its partitions. A replica
+that is arriving in a rebalance does not count, but one that is leaving counts while it votes. If a partition loses its
+majority because nodes hang, the remaining nodes can be unready for two seconds.
 """
 
 from rewind_cluster.control_records import NodeState

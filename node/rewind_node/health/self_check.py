@@ -3,6 +3,9 @@
 A running node needs none of its files again, so a mistake in them would otherwise surface in the middle of a rolling
 restart. The check repeats what a start does with configuration, key and certificate, and verifies that the data
 directory still holds the files that are open. Its findings are warnings: the node goes on serving.
+
+The warning about a certificate begins 14 days before any in its chain expires, or in the last fifth of a lifetime of
+under 70 days if a CA has issued it.
 """
 
 import os

@@ -2,6 +2,9 @@
 
 A leader reports a change in the next *round*, of which there are ten a second. With many limits and partitions, each
 round covers only some of the partitions, so that no turn is long.
+
+So a context can exceed its limit by a second's writes, and 1,000 limited contexts add a second for every 20 partitions.
+After a restart of all nodes, a full context may accept appends until the leaders have reported.
 """
 
 from rewind_cluster.protocol.peer_messages import PeerSizes, SizesReport

@@ -26,7 +26,7 @@ from rewind.formats.lines import GAPS_STREAM
 
 POLL_S = 0.5
 WHOLE_PASS_PAUSE_FACTOR = 19  # Whole passes take a twentieth of the time.
-RECONNECT_S_MAX = 3600.0  # A follower waits so long for its source, which covers a failover or a maintenance window.
+RECONNECT_S_MAX = 3600.0  # `--follow` waits so long for its source, which covers a failover or a maintenance window.
 ROWS_PER_TURN = 1024  # So many rows are converted before the event loop runs, which fills the appends.
 DIFFERS = "the context differs from the source; an import never changes events, so use a new context"
 

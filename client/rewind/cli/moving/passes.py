@@ -2,6 +2,8 @@
 
 The highest position is no safe cursor, because transactions commit late and writers reserve numbers. So the source
 counts and hashes its rows by *block* of positions, and a block that differs from what was taken is read again.
+
+A block has 1,024 positions. `--follow` checks the newest three twice a second, and all in a twentieth of its time.
 """
 
 import pickle

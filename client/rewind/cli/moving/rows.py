@@ -1,4 +1,19 @@
-"""A row as an event. A value is stored with its meaning, or refused with its column's name."""
+"""A row as an event. A value is stored with its meaning, or refused with its column's name.
+
+- Bytes stay exact as the event's `data`, and become base64 inside JSON. Read a large object with `lo_get`.
+- An `id` that is no UUID goes into the metadata as `source_id`, and metadata that is no object as `source_metadata` or
+  `source_metadata_base64`. `time` goes there too, as `source_time` if that name is taken.
+- A missing value is null. `--omit-absent` leaves out absent keys, empty cells and SQL's nulls, but not JSON's nulls.
+- A decimal keeps all digits in the data, up to Parquet's 38. In the metadata it must fit a double or 64 bits.
+- PostgreSQL's addresses, ranges and custom types become their text.
+- In Parquet, Arrow's durations are integers without a unit, and `INT96` times are cut to microseconds.
+- Strings in the `data` of JSON files are parsed as JSON only if all rows have one. Otherwise a string that holds an
+  object or an array needs a `--query`.
+- Bytes in `stream` or `type` are spelled with hex escapes, unless they are printable UTF-8 in Parquet.
+
+NaN, infinity, intervals, arrays that do not begin at 1, and Parquet's UTC times of day with nanoseconds are refused, so
+cast them to text. The types of tombstones and `$timers` are refused too.
+"""
 
 import math
 import re

@@ -2,6 +2,8 @@
 
 A *filler* takes the place of a missing version, or of a missing position if those are kept. It is an imported
 tombstone, which deletes nothing and which all readers know.
+
+Up to 100,000 rows or 64 MiB may wait.
 """
 
 from collections.abc import Iterator

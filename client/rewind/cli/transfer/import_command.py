@@ -50,12 +50,16 @@ def import_events(options: Options, files: Sequence[str], in_order: bool, rate: 
     """Append the events in each FILE ("-" for stdin).
 
     Each stream keeps its order, and an ordered context the order of all lines. A file holds JSON objects, one per line
-    or in an array: {"stream", "type", "data" or "data_base64", "time"?, "id"?, "metadata"?}, as `export` and `rewind
-    --json read` print them. It can be compressed with gzip. Imports are idempotent, so to resume an interrupted one,
-    run it again. If one file continues another, name both, in order.
+    or in an array: {"stream", "type", "data" or "data_base64", "time"?, "id"?, "metadata"?, "tags"?}, as `export` and
+    `rewind --json read` print them. It can be compressed with gzip. Imports are idempotent, so to resume an interrupted
+    one, run it again. If one file continues another, name both, in order.
 
     FILE can also be a table: a postgresql:// URL, SQLite, CSV or Parquet, or JSON with --column or --query. Its
     versions are kept, and the context is compared with it. The exit code is 3 if the database is still being written.
+
+    The exit code is 1 if the table is refused or differs, and the first 20 such streams are named. No state is saved,
+    so a resumed import compares all rows again. --follow reconnects for up to an hour, and a second Ctrl-C aborts it.
+    JSON keys: kind (checked, following, ending or verified), rows, streams, fillers, appended, checkpoint.
     """
     plan = Plan(**table)
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # Windows' default loop cannot watch sockets

@@ -2,6 +2,13 @@
 
 An imported tombstone deletes nothing, because anybody may append its type. So if a deletion came between two exports,
 the copy has both the data and the tombstone, and the import must fail.
+
+The import also fails if a tombstone of the second export is itself erased, because that may have covered any event. For
+this check, the tombstones of `export --after` also have `version`, `timestamp`, `position` and `partition`. Without the
+permission to read, an import fails for those, and warns of any others.
+
+An `$erased` names the versions that its events have in the copy. A `$truncated` keeps the original's version, and
+covers no event for a projection.
 """
 
 import asyncio

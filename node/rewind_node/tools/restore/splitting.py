@@ -16,6 +16,9 @@ indexes, terms, timestamps, positions and digests, but only its own streams and 
 A snapshot is logged as several consecutive entries, its *parts*. A child's entry depends only on the parent's entry, or
 on all parts of a snapshot, and on the child's earlier entries. So a restore can resume anywhere, and all seeds get
 equal logs.
+
+In an ordered context, a group or parked event that was refused at the parent's limit may appear in the child. The
+operator deletes or discards it. If that child is then not compacted, its next deletion of a stream resumes compaction.
 """
 
 import re

@@ -1,4 +1,8 @@
-"""CSV as spreadsheets and databases save it. The header decides the delimiter, and each cell stays text."""
+"""CSV as spreadsheets and databases save it. The header decides the delimiter, and each cell stays text.
+
+Titles above the header, empty rows, `sep=`, UTF-16, gzip and the headers of joined files are accepted. An empty cell is
+null, and a nameless first column is `column1`. With tabs, a quoted cell whose lines look like rows is refused.
+"""
 
 import csv
 import io

@@ -2,6 +2,9 @@
 
 DuckDB casts a column to one type for all files, and renames fields that differ only in letter case. A column that this
 would change fails when it is read, so `--query` can leave it out.
+
+Folders called `name=value` are columns if they are below the named path or at its end. So `day` is a column for `lake`
+and `lake/day=1/hour=2`, but not for `lake/day=1/files`.
 """
 
 import glob

@@ -2,6 +2,9 @@
 
 Nothing is set on the session and no statement is prepared, because a pooler such as PgBouncer hands the session on to
 the application.
+
+The database's timeouts for statements, locks and idle sessions do not end an import. If row security would hide rows,
+the import fails.
 """
 
 from collections.abc import Iterator, Sequence

@@ -3,6 +3,8 @@
 Such a proxy still answers TCP's keepalive, and a query may take hours, so no timeout fits. While the connection is
 silent, a second one therefore asks the server whether our session is at work. If it is gone or waits for its client,
 twice in a row, the connection is shut down, and its query fails as after any other loss.
+
+The server is asked after 15 s of silence. After a loss, `--follow` connects again, and any other import fails.
 """
 
 import socket

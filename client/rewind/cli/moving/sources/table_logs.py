@@ -1,4 +1,7 @@
-"""The logs of Delta, Iceberg and Hudi tables, whose directories keep the files of deleted and replaced rows."""
+"""The logs of Delta, Iceberg and Hudi tables, whose directories keep the files of deleted and replaced rows.
+
+Such a directory is refused, unless Delta's log shows that all its files are current.
+"""
 
 import json
 from collections.abc import Sequence

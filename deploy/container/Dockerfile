@@ -4,6 +4,9 @@
 #
 # A container needs REWIND_NAME, REWIND_SEEDS, the cluster key at /etc/rewind/cluster.key, and a volume at
 # /var/lib/rewind that user 10001 may write to. compose.yaml, beside this file, starts three nodes.
+#
+# The image has the native module and the extras `backup` and `gateway`. It listens on IPv4. For IPv6, set REWIND_LISTEN,
+# REWIND_PEER_LISTEN and REWIND_HTTP_LISTEN to [::]:7070, [::]:7071 and [::]:7072.
 
 FROM debian:12-slim AS python
 # S3 and `rewind group push` need the certificates for HTTPS.

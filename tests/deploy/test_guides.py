@@ -5,6 +5,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from manual import block
 
 from rewind.gateway.metrics import RESPONSES, SECONDS
 from rewind_node.admin.prometheus import SnapshotCollector
@@ -18,10 +19,7 @@ SNAPSHOT = {"ready": True, "status": {}, "metrics": Metrics().snapshot()}
 @pytest.fixture
 def sample() -> str:
     """Return the configuration file of the guide."""
-    (found,) = re.findall(
-        r"^```toml\n(.*?)^```", (DEPLOY.parent / "docs/operate/install.md").read_text("utf-8"), re.MULTILINE | re.DOTALL
-    )
-    return str(found)
+    return block("install-configuration")
 
 
 def test_the_sample_serves_three_machines_that_differ_in_its_first_two_lines(sample: str, tmp_path: Path) -> None:
@@ -50,11 +48,7 @@ def test_alerts_and_the_guide_name_only_metrics_that_exist() -> None:
 
 @pytest.mark.parametrize(("well_times", "restarted"), [(0, ""), (2, "ab"), (4, "abc")])
 def test_the_rolling_restart_stops_no_node_unless_all_is_well(well_times, restarted) -> None:
-    (script,) = re.findall(
-        r'^```bash title="restart"\n(.*?)^```',
-        (DEPLOY.parent / "docs/operate/nodes.md").read_text("utf-8"),
-        re.MULTILINE | re.DOTALL,
-    )
+    script = block("nodes-restart")
     stand_ins = f"""left={well_times}
         rewind() {{ [ "$*" = "status --wait" ] && ((left-- > 0)); }}
         ssh() {{ printf %.1s "$1"; }}

@@ -16,10 +16,10 @@ from pathlib import Path
 import pytest
 from chaos.commands import run
 from long_runs import long_only
+from manual import block
 from node_storage.searching import files_with
 from real_nodes.append_load import append_load
 from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
-from real_nodes.guides import block
 from real_nodes.keyed_cluster import command
 from real_nodes.last_release import last_release
 from real_nodes.program import flags_of
@@ -226,7 +226,7 @@ def test_the_manual_s_steps_for_full_disks_end_with_all_well_and_every_other_eve
                 store.append("s", [NewEvent("Happened", bytes(1500))] * 8, timeout=5)
                 count[store] += 8
 
-        steps = [block("operate/disk-space.md", "bash", title) for title in ("usage", remedy, "wait")]
+        steps = [block(f"disk-space-{name}") for name in ("usage", remedy, "wait")]
         output = run_script(f"export REWIND_SERVERS={cluster.servers}\n{''.join(steps)}")
 
         assert "clicks" in output

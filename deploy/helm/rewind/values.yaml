@@ -157,7 +157,7 @@ recover:
   cluster: ""
   # The pods whose volumes are gone.
   lost: []
-  # After all volumes were rolled back: a time shortly before the oldest snapshot.
+  # After all volumes were reverted: a time shortly before the oldest disk snapshot.
   snapshotTime: ""
   extraArgs: []
 

@@ -22,7 +22,6 @@ from installing.deploy_files import (
     ROOT,
     UNIT,
     alert_rules,
-    block,
     commands,
     grafana_dashboard,
     reading_through_gateway,
@@ -30,6 +29,7 @@ from installing.deploy_files import (
     unit_words,
 )
 from installing.images import Buildah
+from manual import block
 from real_nodes.cluster import eventually
 
 HOSTS = ("a.example", "b.example", "c.example")
@@ -256,7 +256,7 @@ def test_the_backup_unit_keeps_to_its_confinement_and_the_machines_are_restored_
         node.kill()
     for host, node in machines.nodes.items():
         chosen = f"URL={BACKUPS} ID={chain['cluster_id']} TIME={chain['until']}"
-        node.shell("rm -r /var/lib/rewind", chosen, block("operate/restore.md", "machines"))
+        node.shell("rm -r /var/lib/rewind", chosen, block("restore-machines"))
         machines.start(host)
     operator.wait_for(events, f"{AS_OPERATOR}rewind --json read order-1")
     back_up()

@@ -8,7 +8,7 @@ from datetime import datetime
 
 import pytest
 import trustme
-from real_kubernetes.commands import OLD_VERSION, ROOT, VERSION, block, header
+from real_kubernetes.commands import OLD_VERSION, ROOT, VERSION, header
 from real_kubernetes.namespace import NODES, cluster, is_ready, manual, until
 
 ZONES = ["zone-a", "zone-b", "zone-c"]
@@ -412,11 +412,11 @@ def test_10_the_manifests_upgrade_those_of_the_last_release_scale_in_and_enlarge
     cluster("up", "4")
     kube.run("kubectl scale statefulset/rewind --replicas 4")
     until(lambda: len(kube.well()["nodes"]) == 4, "the fourth node has joined")
-    kube.run(*block("manifests.md", "scale in"))
+    kube.run(*manual("scale-in", "manifests"))
     cluster("off", "machine-4")
     kube.run(*manual("forget"), MACHINE="machine-4")
     edit(kube, "rewind.yaml", "storage: 100Gi", "storage: 200Gi")
-    kube.run(*block("manifests.md", "enlarge"))
+    kube.run(*manual("enlarge", "manifests"))
 
     assert list(kube.claim_sizes().values()) == ["200Gi"] * 3
     assert (len(kube.well()["nodes"]), kube.containers()) == (3, containers)
@@ -453,7 +453,7 @@ def test_10_the_manifests_are_followed_through_a_recovery_and_two_restores_and_t
             if loses_volumes:
                 check_pods_wait_without_volumes(kube)
             titles = "clear", "restore", "finish"
-            follow([line for title in titles for line in block("manifests.md", title)], **choice)
+            follow([line for title in titles for line in manual(title, "manifests")], **choice)
         status = kube.status()
         assert (status["origin"]["source_cluster"], bool(status["backup"])) == (choice["ID"], True)
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from fakes.kubernetes import DEPLOY, FakeKubernetes
+from manual import block
 from real_kubernetes import commands
 
 from rewind_node.storage.data_directory import DataDirectory
@@ -18,9 +19,9 @@ from rewind_node.storage.log.prepared import read_prepared
 pytestmark = pytest.mark.processes
 
 
-def block(name: str, page: str = "manifests.md") -> list[str]:
-    """Return the commands of a block of a page, without those that only set a variable to an example."""
-    return [line for line in commands.block(page, name) if not re.fullmatch(r"[A-Z]+=\S+", line)]
+def steps(name: str) -> list[str]:
+    """Return the commands of a block, without those that only set a variable to an example."""
+    return [line for line in commands.command_lines(block(name)) if not re.fullmatch(r"[A-Z]+=\S+", line)]
 
 
 def header(file: str) -> list[list[str]]:
@@ -76,15 +77,15 @@ def test_everything_is_lost_and_restored_from_s3(kubernetes: FakeKubernetes, s3:
     kubernetes.lose_everything()
 
     kubernetes.variables["URL"] = s3
-    listed = kubernetes.shell(["; ".join(block("list", "restore.md"))])
+    listed = kubernetes.shell(["; ".join(steps("restore-list"))])
     (choice,) = re.findall(r"--cluster (\w+) --until (\S+)", listed)
     kubernetes.variables |= dict(zip(("ID", "TIME"), choice, strict=True))
-    assert "ok, restorable" in kubernetes.shell(["; ".join(["set -a; . ~/s3.env", *block("verify", "restore.md")])])
-    *secrets, state = block("secrets")
+    assert "ok, restorable" in kubernetes.shell(["; ".join(["set -a; . ~/s3.env", *steps("restore-verify")])])
+    *secrets, state = steps("manifests-secrets")
     kubernetes.shell([*secrets, *header("rewind.yaml")[0][2:4], state])  # the pods start on empty volumes
     rewind(kubernetes, "append too-early --type Said --data 2")
-    progress = kubernetes.shell([*block("export"), *block("clear"), *block("restore")])
-    kubernetes.shell(block("finish")[:1])
+    progress = kubernetes.shell([*steps("manifests-export"), *steps("manifests-clear"), *steps("manifests-restore")])
+    kubernetes.shell(steps("manifests-finish")[:1])
 
     endpoint = kubernetes.directory / "secrets/rewind-s3/AWS_ENDPOINT_URL"
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -95,7 +96,7 @@ def test_everything_is_lost_and_restored_from_s3(kubernetes: FakeKubernetes, s3:
         silent.setblocking(False)
         with pytest.raises(BlockingIOError):
             silent.accept()
-    assert "all is well" in kubernetes.shell(block("finish"))
+    assert "all is well" in kubernetes.shell(steps("manifests-finish"))
 
     assert f"up to {choice[1]}: 1 event" in progress
     assert "too-early" in (kubernetes.home / "written-since.jsonl").read_text("utf-8")

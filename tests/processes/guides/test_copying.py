@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from subprocess import CalledProcessError
 
 import pytest
+from manual import block
 from real_nodes.cluster import WAIT_MAX_S
-from real_nodes.guides import block
 from real_nodes.keyed_cluster import KeyedCluster, command, key_command
 from real_nodes.shell import run_script
 
@@ -26,8 +26,8 @@ class Paid:
     cents: int
 
 
-def recipe(title):
-    return f"export REWIND_TIMEOUT={WAIT_MAX_S}\n" + block("operate/copying.md", "bash", title)
+def recipe(name):
+    return f"export REWIND_TIMEOUT={WAIT_MAX_S}\n" + block(f"copying-{name}")
 
 
 def new_cluster(folder):

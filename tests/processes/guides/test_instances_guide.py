@@ -3,8 +3,8 @@
 import json
 
 import pytest
+from manual import block
 from real_nodes.cluster import WAIT_MAX_S, eventually
-from real_nodes.guides import block
 from real_nodes.keyed_cluster import command
 from real_nodes.runbook import append, stored
 from real_nodes.shell import run_script
@@ -24,10 +24,10 @@ def members(cluster):
     return {row["name"]: row["id"] for row in json.loads(rewind(cluster, "status", "--json"))["nodes"]}
 
 
-def convert(cluster, title):
+def convert(cluster, name):
     """Run a block on one machine at a time."""
     for node in cluster.nodes:
-        for line in block("operate/instances.md", "bash", title).split("&&"):
+        for line in block(name).split("&&"):
             match line.split():
                 case "systemctl", "disable", "--now", _:
                     assert cluster.terminate(node) == 0
@@ -43,7 +43,7 @@ def test_machines_are_converted_to_instances_and_back(cluster, start_program):
     append(cluster, "Before")
     before = members(cluster)
 
-    convert(cluster, "convert")
+    convert(cluster, "instances-convert")
     assert members(cluster) == {f"{name}-0": node_id for name, node_id in before.items()}
     others = [start_program(*cluster._flags(node), "--instance", "1") for node in cluster.nodes]
     eventually(lambda: len(members(cluster)) == 6, "the other instances have joined")
@@ -52,7 +52,7 @@ def test_machines_are_converted_to_instances_and_back(cluster, start_program):
     rewind(cluster, "node", "remove", "n1-1,n2-1,n3-1", "--wait")
     for program in others:
         program.terminate()
-    convert(cluster, "go back")
+    convert(cluster, "instances-go-back")
 
     assert members(cluster) == before
     assert stored(cluster) == ("Before", "Between")

@@ -6,8 +6,8 @@ from pathlib import Path
 from subprocess import CalledProcessError
 
 import pytest
+from manual import block
 from real_nodes.cluster import RealCluster
-from real_nodes.guides import block
 from real_nodes.shell import run_script
 
 import rewind
@@ -33,7 +33,7 @@ def clusters(tmp_path: Path) -> Iterator[list[RealCluster]]:
 
 def move(old: RealCluster, new: RealCluster, folder: Path, marks_checked: str = "no") -> None:
     """Run the script in a shell that goes on after an error, as an operator's does."""
-    commands = "set +e\n" + block("operate/more-partitions.md", "bash", "move")
+    commands = "set +e\n" + block("partitions-move")
     commands = commands.replace("MARKS_CHECKED=no", f"MARKS_CHECKED={marks_checked}")
     run_script(commands.replace("a.example:7070", old.servers).replace("d.example:7070", new.servers), folder)
 
@@ -121,7 +121,7 @@ def test_a_move_stops_at_marks_and_their_program_goes_on_with_new_ones(clusters,
     move(old, new, tmp_path, marks_checked="yes")
     with rewind.connect(new.servers) as store:
         names = {"orders": store, "billing": store.with_context(context)}
-        exec(block("operate/more-partitions.md", "python", "new marks"), names)  # noqa: S102
+        exec(block("partitions-new-marks"), names)  # noqa: S102
     register(new, "default", CUSTOMERS)
     assert sorted(follow(new, context, "moved-orders")) == CUSTOMERS
 

@@ -5,8 +5,8 @@ import shutil
 from datetime import UTC, datetime
 
 import pytest
+from manual import block, manual_text
 from real_nodes.cluster import WAIT_MAX_S, eventually
-from real_nodes.guides import DOCS, block
 from real_nodes.keyed_cluster import KeyedCluster, command
 from real_nodes.shell import run_script
 
@@ -16,12 +16,20 @@ from rewind_node.tools.local.local_cluster import readiness_problem
 
 pytestmark = pytest.mark.processes
 
-GUIDE = "operate/recovery.md"
+INSPECTED = """\
+cluster    …
+nodes      n1, n2, n3
+this node  n1
+
+partition         index    term  last entry                   replica
+        0  …  voter
+        1  …  voter
+"""
 
 
 def run(name, node=None, cluster=None, **words):
     """Run a block on a node, with values in place of its capitalized words, and return its output."""
-    commands = block(GUIDE, "bash", name).replace("/var/lib/rewind", str(node.directory) if node else "")
+    commands = block(name).replace("/var/lib/rewind", str(node.directory) if node else "")
     if cluster is not None:
         credentials = f"--credentials {cluster.key}" if isinstance(cluster, KeyedCluster) else ""
         commands = commands.replace("a.example:7070 --credentials ~/cluster.key", f"{cluster.servers} {credentials}")
@@ -60,14 +68,14 @@ def test_two_of_three_disks_are_gone_in_a_cluster_with_a_key(tmp_path):
         eventually(lambda: n2.log_file.read_text().count("joined a cluster") == 2, "the replacement has joined")
         cluster.stop()
 
-        shown = run("inspect", n1)
+        shown = run("recovery-inspect", n1)
         old_id = re.search(r"--cluster (\w+)", shown)[1]
         for node in cluster.nodes:
-            run("lost majority", node, ID=old_id)
+            run("recovery-lost-majority", node, ID=old_id)
         cluster.serve()
-        finished, users = run("finish", cluster=cluster), run("access", cluster=cluster)
+        finished, users = run("recovery-finish", cluster=cluster), run("recovery-access", cluster=cluster)
 
-        assert re.search(".*".join(map(re.escape, block(GUIDE, "text", "inspect").split("…"))), shown), shown
+        assert re.search(".*".join(map(re.escape, INSPECTED.split("…"))), shown), shown
         assert "all is well" in finished
         assert ("may be valid again" in shown, "former" in users) == (True, True)
         with running, pytest.raises(rewind.ProtocolError, match="restart it"):
@@ -102,8 +110,8 @@ def test_a_backup_that_is_newer_than_the_survivor_is_restored_on_an_empty_node(m
         shutil.rmtree(node.directory)
 
     for node in cluster.nodes:
-        run("lost majority", node, ID=old_id)
-    run("newer backup", n2, URL=str(repository), ID=old_id)
+        run("recovery-lost-majority", node, ID=old_id)
+    run("recovery-newer-backup", n2, URL=str(repository), ID=old_id)
     cluster.serve()
 
     with rewind.connect(cluster.url, timeout=WAIT_MAX_S) as store:
@@ -121,7 +129,7 @@ def test_all_machines_were_rolled_back(make_cluster, recovered):
     def recover():
         cluster.stop()
         for node in cluster.nodes:
-            run("rollback", node, ID=early.partition("/")[0], TIME=taken)
+            run("recovery-rollback", node, ID=early.partition("/")[0], TIME=taken)
 
     with connect() as store:
         early = append(store, "Early", 10)
@@ -143,7 +151,7 @@ def test_all_machines_were_rolled_back(make_cluster, recovered):
     with connect() as store:
         append(store, "New", 15)
     if recovered == "after the new events":
-        assert re.findall(r'"type":"(\w+)"', run("export", cluster=cluster, TIME=taken)) == ["New"] * 15
+        assert re.findall(r'"type":"(\w+)"', run("recovery-export", cluster=cluster, TIME=taken)) == ["New"] * 15
         recover()
         cluster.serve()
 
@@ -161,11 +169,11 @@ def test_the_guide_quotes_the_reason_for_which_a_node_waits(make_cluster):
     cluster.stop()
     shutil.rmtree(n1.directory)
     for node in cluster.nodes:
-        run("lost majority", node, ID=old_id)
+        run("recovery-lost-majority", node, ID=old_id)
 
     cluster.start()
 
     for quoted in ("is neither a seed nor named lost", "no seed has a voter's intact log of partition"):
-        assert quoted in (DOCS / GUIDE).read_text(encoding="utf-8")
+        assert quoted in manual_text()
         eventually(lambda: quoted in (readiness_problem(n2) or ""), f"/readyz says {quoted!r}")  # noqa: B023
         assert quoted in n2.log_file.read_text()

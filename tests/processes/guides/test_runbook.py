@@ -1,6 +1,6 @@
-"""The output shown in `docs/operate/runbook.md` is what nodes print when a cluster is broken in each of its ways.
+"""Nodes print the symptoms of the runbook when a cluster is broken in each of its ways.
 
-Each block of the runbook is named after its source. All its lines must appear there; `…` matches any text.
+Each sample in `OUTPUT` is named after its source. All its lines must appear there; `…` matches any text.
 """
 
 import re
@@ -10,7 +10,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache
 from pathlib import Path
 from signal import SIGTERM
 from urllib.error import HTTPError
@@ -22,31 +21,98 @@ from chaos.faults.kinds import World
 from chaos.machines import Scratch, Shape, machines, missing_capabilities, start_nodes
 from chaos.nodes import DISK_EXIT_CODES, ChaosNode
 from chaos.workload_data import MARKER, new_event
-from real_nodes.guides import holds
+from manual import block, holds
 
 import rewind
 from rewind_node.tools.local import local_cluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts")]
 
-RUNBOOK = Path(__file__).parents[3] / "docs/operate/runbook.md"
 SEED = 2  # with which no disk is in memory
 WAIT_MAX_S = 40.0
 POLL_S = 0.05
 LEFT_BYTES = 1 << 20
-
-
-@cache
-def blocks() -> dict[str, list[str]]:
-    """Return the runbook's output blocks, by name."""
-    found = re.findall(
-        r'^```text title="([^\n]+)"\n(.*?)^```', RUNBOOK.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL
-    )
-    return {name: text.splitlines() for name, text in found}
+OUTPUT = {
+    "cut: log of n2": ["… [warning  ] lost the connection to a node …peer=n1"],
+    "cut: status by n2": block("runbook-node-down").splitlines(),
+    "cut: log of n1": [
+        "… [warning  ] lost the connection to a node …peer=n2",
+        "… [warning  ] lost the connection to a node …peer=n3",
+        "… [info     ] no leader …before=… node=n1 partition=…",
+    ],
+    "cut: readyz of n1": [
+        "no connection to n2, n3: check that they are running, and that no firewall blocks them",
+        "partition 0 has no leader that this node knows of",
+    ],
+    "cut: status by n1": [
+        "n1    up",
+        "n2    down",
+        "n3    down",
+        "attention: no majority in … without n2 and n3: start them, or check the network; if their data is lost, …",
+        "attention: partition 1 has no leader: it accepts no appends until a majority of its replicas is up",
+        "attention: node n2 at … is down",
+        "attention: node n1: no connection to n2, n3: check that they are running, and that no firewall blocks them",
+    ],
+    "cut: log of n2 afterwards": ["… [info     ] connected to a node …peer=n1"],
+    "cut: status by n2 afterwards": ["all is well"],
+    "power: log of n3 afterwards": [
+        "… [info     ] started …cluster=… node=n3 …",
+        "… [info     ] connected to a node …peer=n1",
+        "… [info     ] connected to a node …peer=n2",
+    ],
+    "power: log of n3": ["rewind-node: storage in … failed: …; check the disk and the permissions, then start again"],
+    "power: status by n2": ["n3    down", "attention: node n3 at … is down"],
+    "full: log of n1": ["… [warning  ] too little free disk space: appends are refused; free some …node=n1"],
+    "full: readyz of n1": ["too little free disk space: appends are refused; free some"],
+    "full: status by n2": [
+        "n1    up",
+        "attention: node n1: too little free disk space: appends are refused; free some",
+    ],
+    "full: log of n1 afterwards": [
+        "… [warning  ] there is enough free disk space again: appends are accepted …node=n1"
+    ],
+    "full: status by n2 afterwards": ["all is well"],
+    "crowd: log of n1": [
+        (
+            "… [warning  ] too few free file descriptors: new clients are refused; close idle ones, or raise "
+            "LimitNOFILE …node=n1"
+        )
+    ],
+    "crowd: readyz of n1": [
+        "too few free file descriptors: new clients are refused; close idle ones, or raise LimitNOFILE"
+    ],
+    "crowd: status by n2": [
+        "n1    up",
+        (
+            "attention: node n1: too few free file descriptors: new clients are refused; close idle ones, or raise "
+            "LimitNOFILE"
+        ),
+    ],
+    "crowd: log of n1 afterwards": [
+        "… [warning  ] there are enough free file descriptors again: new clients are accepted …node=n1"
+    ],
+    "crowd: status by n2 afterwards": ["all is well"],
+    "damage: log of n1": [
+        (
+            "… [error    ] a replica is damaged and under quarantine …node=n1 partition=… reason='… fails its "
+            "checksum; it is repaired from its leader'"
+        ),
+        "… [warning  ] a replica has been repaired …entries=… node=n1 partition=…",
+    ],
+    "cut short: log of n1": [
+        (
+            "rewind-node: …data.mdb is cut short: it has … bytes, but its pages need …; keep the directory, and see "
+            '"A node does not start" in the runbook'
+        )
+    ],
+    "cut short: status by n2": ["n1    down", "attention: node n1 at … is down"],
+    "wiped: log of n1": ["… [info     ] got a replica …node=n1 partition=…"],
+    "wiped: status by n2": ["all is well"],
+}
 
 
 class Broken:
-    """A cluster that is being broken. `seen`: the blocks of the runbook that have been verified."""
+    """A cluster that is being broken. `seen`: the samples that have been verified."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -78,17 +144,17 @@ class Broken:
         command = [sys.executable, "-m", "rewind", "--servers", self.node(name).address, "--timeout", "5", "status"]
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
-    def shows(self, block: str) -> None:
-        """Wait until all lines of a runbook block appear in the real output."""
-        what, _, name = re.sub(r"^[^:]*: | afterwards$", "", block).rpartition(" ")
+    def shows(self, sample: str) -> None:
+        """Wait until all lines of a sample appear in the real output."""
+        what, _, name = re.sub(r"^[^:]*: | afterwards$", "", sample).rpartition(" ")
         look = {"log of": self.log, "readyz of": self.readyz, "status by": self.status}[what]
-        lines = blocks()[block]
+        lines = OUTPUT[sample]
         give_up = time.monotonic() + WAIT_MAX_S
         while missing := [line for line in lines if not holds(look(name), line)]:
-            assert time.monotonic() < give_up, f"{block}: {missing} is missing in\n{look(name)}"
+            assert time.monotonic() < give_up, f"{sample}: {missing} is missing in\n{look(name)}"
             self.world.cluster.supervise()
             time.sleep(POLL_S)
-        self.seen.add(block)
+        self.seen.add(sample)
 
     def until(self, condition: Callable[[], bool], complaint: str) -> None:
         give_up = time.monotonic() + WAIT_MAX_S
@@ -131,7 +197,7 @@ def cluster(shared: Broken) -> Broken:
 
 
 def named(prefix: str) -> set[str]:
-    return {name for name in blocks() if name.startswith(f"{prefix}:")}
+    return {name for name in OUTPUT if name.startswith(f"{prefix}:")}
 
 
 def test_a_network_partition_matches_the_runbook(cluster: Broken) -> None:
@@ -141,8 +207,8 @@ def test_a_network_partition_matches_the_runbook(cluster: Broken) -> None:
     for machine, rules in cuts:
         links.add(machine, rules)
 
-    for block in ("log of n2", "status by n2", "log of n1", "readyz of n1", "status by n1"):
-        cluster.shows(f"cut: {block}")
+    for sample in ("log of n2", "status by n2", "log of n1", "readyz of n1", "status by n1"):
+        cluster.shows(f"cut: {sample}")
     assert cluster.readyz("n2") == "ok\n"
     for machine, rules in cuts:
         links.take(machine, rules)
@@ -175,8 +241,8 @@ def test_a_full_disk_matches_the_runbook(cluster: Broken) -> None:
     disk = cluster.node("n1").disk
     disk.fill(LEFT_BYTES)
 
-    for block in ("log of n1", "readyz of n1", "status by n2"):
-        cluster.shows(f"full: {block}")
+    for sample in ("log of n1", "readyz of n1", "status by n2"):
+        cluster.shows(f"full: {sample}")
     disk.free()
 
     cluster.shows("full: log of n1 afterwards")
@@ -186,8 +252,8 @@ def test_a_full_disk_matches_the_runbook(cluster: Broken) -> None:
 
 def test_too_many_connections_match_the_runbook(cluster: Broken) -> None:
     with crowded(cluster.world, cluster.node("n1")):
-        for block in ("log of n1", "readyz of n1", "status by n2"):
-            cluster.shows(f"crowd: {block}")
+        for sample in ("log of n1", "readyz of n1", "status by n2"):
+            cluster.shows(f"crowd: {sample}")
 
     cluster.shows("crowd: log of n1 afterwards")
     cluster.shows("crowd: status by n2 afterwards")
@@ -233,8 +299,7 @@ def test_a_file_that_is_cut_short_and_a_node_without_its_data_match_the_runbook(
         cluster.append(9)
 
 
-def test_no_block_of_the_runbook_goes_untested() -> None:
-    assert {name.partition(":")[0] for name in blocks()} == {
-        *("cut", "power", "full", "crowd", "damage", "cut short", "wiped"),
-        "reverted",  # in `test_runbook_snapshots.py`
-    }
+def test_no_sample_goes_untested() -> None:
+    faults = {name.partition(":")[0] for name in OUTPUT}
+
+    assert faults == {"cut", "power", "full", "crowd", "damage", "cut short", "wiped"}

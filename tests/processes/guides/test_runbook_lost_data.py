@@ -37,7 +37,7 @@ def back_up(cluster, repository):
 def restored(make_cluster, repository):
     cluster = make_cluster(1, name="restored")
     run_script(f"rewind-node restore {repository} --data-dir {cluster.nodes[0].directory}")
-    assert "all is well" in run("lost: wait", cluster.serve(), cluster.nodes[0])
+    assert "all is well" in run("lost-wait", cluster.serve(), cluster.nodes[0])
     return cluster
 
 
@@ -62,7 +62,7 @@ def test_a_single_node_whose_files_were_replaced_in_use_is_restored_with_every_e
     append(cluster, "After")
 
     with pytest.raises(CalledProcessError):
-        run("lost: check", cluster, cluster.nodes[0])
+        run("lost-check", cluster, cluster.nodes[0])
     back_up(cluster, tmp_path / "backups")
     cluster.stop()
 
@@ -85,7 +85,7 @@ def test_a_node_whose_file_is_cut_short_is_given_up_but_not_a_second_one(cluster
     n3.stop()
 
     with pytest.raises(CalledProcessError):
-        run("lost: check", cluster, n1)
+        run("lost-check", cluster, n1)
     cluster.start_node(n3)
     give_up_data(cluster, n1)
 
@@ -122,14 +122,14 @@ def test_the_events_of_a_second_cluster_are_saved_before_its_node_rejoins_the_fi
         says(second, 'so this one is probably an accident; see "Two clusters share an address" in the runbook')
 
         for name in "default", "shop":
-            run("second cluster: export", cluster, n1, N1=n1.address, NAME=name)
+            run("second-cluster-export", cluster, n1, N1=n1.address, NAME=name)
         with pytest.raises(CalledProcessError):
-            run("lost: check", second, n1)
+            run("lost-check", second, n1)
         assert command("--servers", others[0].address, "status", "--without", "n1", "--wait").code == 0
-    run("lost: set aside", cluster, n1)
+    run("lost-set-aside", cluster, n1)
     cluster.start_node(n1)
 
-    assert "all is well" in run("lost: wait", cluster, n1)
+    assert "all is well" in run("lost-wait", cluster, n1)
     assert stored(cluster) == ("First",)
     with rewind.connect(cluster.url, timeout=WAIT_MAX_S) as store:
         for name in "default", store.create_context("shop").name:
@@ -149,12 +149,12 @@ def test_the_check_fails_for_a_node_that_a_recovery_has_left_out_and_the_other_s
     with RealCluster(n1.directory.parent, nodes=1, port_base=n1.port) as recovered:
         checked = command("--servers", recovered.serve().servers, "status", "--without", "n2")
         for node in n2, n3:
-            run("lost: set aside", cluster, node)
+            run("lost-set-aside", cluster, node)
             cluster.start_node(node)
         eventually(lambda: len((recovered.status() or {}).get("nodes", ())) == 3, "both have joined")
 
         assert checked.code == 1
         assert "the cluster was recovered without n2" in checked.err
-        assert "all is well" in run("lost: wait", cluster, n2)
+        assert "all is well" in run("lost-wait", cluster, n2)
         assert command("--servers", cluster.servers, "status", "--without", "n2", "--wait").code == 0
         assert stored(cluster) == ("Kept",)

@@ -9,10 +9,11 @@ from datetime import UTC, datetime
 from itertools import count
 
 import pytest
+from manual import block, holds
 from real_nodes.cluster import WAIT_MAX_S, eventually
-from real_nodes.guides import DOCS, block, holds, shell_environment
+from real_nodes.guides import shell_environment
 from real_nodes.keyed_cluster import command
-from real_nodes.runbook import RUNBOOK, STREAMS, append, give_up_data, put_back, run, script, stored, take_snapshot
+from real_nodes.runbook import STREAMS, append, give_up_data, put_back, run, script, stored, take_snapshot
 from real_nodes.shell import run_script
 
 from rewind_cluster.entry import RECORDS, Entry
@@ -22,11 +23,37 @@ from rewind_node.tools.local.demo import free_port_base
 pytestmark = pytest.mark.processes
 
 WITNESSED_S = 4  # the two seconds of the guarantee, on a busy machine
+OUTPUT = {
+    "status with one node outdated": [
+        (
+            "attention: node n2: its data directory has gone back in time, as … has seen; it keeps its data until "
+            "every partition has a majority without it, whose leader has all its events, and then rejoins; …"
+        ),
+        "attention: node n2 at … is outdated",
+    ],
+    "status with most nodes outdated": [
+        (
+            "attention: node n2: its data directory has gone back in time, … if this lasts while all nodes are up, "
+            "keep all disks, … with --cluster … --snapshot-time …"
+        ),
+        "attention: partition 1 has no leader: it accepts no appends until a majority of its replicas is up",
+    ],
+    "status with two histories": [
+        (
+            "attention: node n1: its log has diverged from the leader's in partition … at entry …: acknowledged "
+            "events may exist only here; keep all disks, …"
+        ),
+        (
+            "attention: node n2: its data directory has gone back in time, as n1 has seen, and it has taken part "
+            "since, so acknowledged events may be lost: …"
+        ),
+    ],
+}
 
 
 def shows(node, title):
-    """Wait until a node's status has a block of the runbook, and return the `ID` and the earliest `TIME` in it."""
-    lines, seen = block(RUNBOOK, "text", f"reverted: {title}").splitlines(), [""]
+    """Wait until a node's status has some lines of `OUTPUT`, and return the `ID` and the earliest `TIME` in it."""
+    lines, seen = OUTPUT[title], [""]
 
     def has_lines():
         seen[0] = " ".join(command("--servers", node.address, "--timeout", 5, "status").out.split())
@@ -69,7 +96,7 @@ def test_one_node_rejoins_by_itself(cluster):
     cluster.start_node(n2)
     shows(n1, "status with one node outdated")
 
-    assert "all is well" in run("reverted: wait", cluster, n1)
+    assert "all is well" in run("reverted-wait", cluster, n1)
     assert stored(cluster) == ("Old", "New")
     assert cluster.status_of(n2)["node_id"] != before
     assert {path.name for path in n2.directory.iterdir()} == {"lock", "shard-0"}
@@ -89,14 +116,14 @@ def test_a_node_whose_data_is_behind_a_link_says_so_and_is_given_up(cluster):
     assert stored(cluster) == ("Old", "New")
 
 
-@pytest.mark.parametrize("title", ["reverted: recover", "reverted: start alone"])
+@pytest.mark.parametrize("title", ["reverted-recover", "reverted-start-alone"])
 def test_a_step_that_finds_the_copy_of_an_earlier_incident_changes_nothing(tmp_path, title):
     folders = [tmp_path / name for name in ("rewind", "rewind/shard-0", "rewind-kept")]
     for folder in folders:
         folder.mkdir()
 
     with pytest.raises(subprocess.CalledProcessError):
-        run_script(block(RUNBOOK, "bash", title).replace("/var/lib", str(tmp_path)))
+        run_script(block(title).replace("/var/lib", str(tmp_path)))
 
     assert sorted(tmp_path.rglob("*")) == folders
 
@@ -109,10 +136,10 @@ def test_most_nodes_are_recovered_with_every_event(cluster):
     words = shows(n1, "status with most nodes outdated")
     cluster.stop()
     for node in cluster.nodes:
-        run("reverted: recover", cluster, node, **words)
+        run("reverted-recover", cluster, node, **words)
     cluster.serve()
 
-    assert "all is well" in run("reverted: wait", cluster, n1)
+    assert "all is well" in run("reverted-wait", cluster, n1)
     assert stored(cluster) == ("Old", "New")
 
 
@@ -132,7 +159,7 @@ def test_a_revert_is_undone_with_all_newer_disks_together(cluster, first):
         node.directory.with_suffix(".newer").rename(node.directory)
     cluster.start()
 
-    assert "all is well" in run("reverted: wait", cluster, cluster.nodes[0])
+    assert "all is well" in run("reverted-wait", cluster, cluster.nodes[0])
     assert stored(cluster) == ("Old", "New")
 
 
@@ -148,7 +175,7 @@ def test_snapshots_at_new_addresses_name_the_values_for_a_recovery_without_a_los
     words = named_values(moved.nodes[1].last_log_line())
     moved.stop()
     for node in n1, n2:
-        run_script(script("reverted: recover", moved, node, **words).rstrip() + " --lost n3")
+        run_script(script("reverted-recover", moved, node, **words).rstrip() + " --lost n3")
     moved.serve()
 
     assert stored(moved) == ("Old", "New")
@@ -167,10 +194,10 @@ def test_all_nodes_are_recovered_from_snapshots_of_different_moments(cluster):
 
     cluster.stop()
     for node in cluster.nodes:
-        run("reverted: recover", cluster, node, **words)
+        run("reverted-recover", cluster, node, **words)
     cluster.serve()
 
-    assert "all is well" in run("reverted: wait", cluster, cluster.nodes[0])
+    assert "all is well" in run("reverted-wait", cluster, cluster.nodes[0])
     assert stored(cluster) == ("Old", "After n1", "After n2")
 
 
@@ -193,7 +220,7 @@ def test_a_cluster_whose_holder_is_lost_is_recovered_with_the_second_history(clu
     shutil.rmtree(n1.directory)
 
     for node in n2, n3:
-        run_script(script("reverted: recover", cluster, node, **words).rstrip() + " --lost n1")
+        run_script(script("reverted-recover", cluster, node, **words).rstrip() + " --lost n1")
     cluster.nodes.remove(n1)  # which takes it out of the seeds
     cluster.serve()
 
@@ -220,7 +247,7 @@ def a_newer_disk_is_put_in(cluster):
 def started_alone(cluster, node, words, log=None):
     """Run a diverged node alone, and yield the ports that it has in place of the runbook's."""
     ports = dict(zip(("7170", "7171", "7172"), count(free_port_base(1)), strict=False))
-    start_alone = script("reverted: start alone", cluster, node, **words, **ports)
+    start_alone = script("reverted-start-alone", cluster, node, **words, **ports)
     start_alone = start_alone.replace("rewind-node run", "exec rewind-node run")
     with subprocess.Popen(["/bin/bash", "-e", "-c", start_alone], env=shell_environment(), stderr=log) as alone:
         try:
@@ -237,14 +264,14 @@ def test_the_events_of_a_first_history_are_exported_and_the_second_goes_on(clust
     cluster.stop()
     with started_alone(cluster, n1, words) as ports:
         assert command("--servers", f"127.0.0.1:{ports['7170']}", "status", "--wait").code == 0
-        run("reverted: export", cluster, n1, **words, **ports)
+        run("reverted-export", cluster, n1, **words, **ports)
     for node in cluster.nodes:
-        run("reverted: recover without n1", cluster, node, **words)
+        run("reverted-recover-without-n1", cluster, node, **words)
     cluster.serve()
 
     exported = map(json.loads, (n1.directory.parent / "first-history.jsonl").read_text().splitlines())
     assert sorted(event["stream"] for event in exported if event.get("type") == "New") == STREAMS
-    assert "all is well" in run("reverted: wait", cluster, n1)
+    assert "all is well" in run("reverted-wait", cluster, n1)
     assert stored(cluster) == ("Old", "Second")
 
 
@@ -274,7 +301,7 @@ def join_histories(node, other, partition):
 
 def test_a_first_history_that_cannot_be_served_is_dumped_and_the_second_goes_on(cluster, tmp_path):
     n1, _, n3 = cluster.nodes
-    (dump,) = re.findall(r"`(rewind-node dump \S+-kept --events)`", (DOCS / RUNBOOK).read_text("utf-8"))
+    dump = block("reverted-dump").strip()
     words = a_holder_returns(cluster)
     cluster.stop()
     join_histories(n1, n3, partition=1)
@@ -283,10 +310,10 @@ def test_a_first_history_that_cannot_be_served_is_dumped_and_the_second_goes_on(
         eventually(lambda: log.read_bytes().count(b"damaged and under quarantine") > 1, "the quarantine is repeated")
     lines = run_script(dump.replace("/var/lib/rewind", str(n1.directory))).splitlines()
     for node in cluster.nodes:
-        run("reverted: recover without n1", cluster, node, **words)
+        run("reverted-recover-without-n1", cluster, node, **words)
     cluster.serve()
 
     appends = [each for line in lines for each in json.loads(line).get("appends", ())]
     assert sorted(each["stream"] for each in appends if each["events"][0]["type"] == "New") == STREAMS
-    assert "all is well" in run("reverted: wait", cluster, n1)
+    assert "all is well" in run("reverted-wait", cluster, n1)
     assert stored(cluster) == ("Old", "Second")

@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from manual import block
 from real_nodes.cluster import WAIT_MAX_S
 from real_nodes.keyed_cluster import KeyedCluster, command, key_command
 from real_nodes.shell import run_script
@@ -19,18 +20,12 @@ import rewind
 
 pytestmark = pytest.mark.processes
 
-DEPLOY = Path(__file__).parents[3] / "deploy"
-PAGES = "".join(
-    (DEPLOY.parent / "docs/operate" / page).read_text("utf-8")
-    for page in ("standby.md", "restore.md", "more-partitions.md")
-)
-
 
 def shell(cluster, node, names, variables):
     """Return the arguments of a process that runs blocks as this user, with the cluster's directory for all paths."""
     home = cluster.directory
     (home / "node.toml").write_text(f'data-dir = "{node.directory}"', encoding="utf-8")
-    text = "".join(re.search(rf'```bash title="{name}"\n(.*?)```', PAGES, re.DOTALL)[1] for name in names)
+    text = block(*names)
     for written, local in {
         "runuser -u rewind -- /opt/rewind/bin/": "",
         "-o rewind ": "",
@@ -54,7 +49,7 @@ def run(cluster, *names, node=0, **variables):
 
 def follow(cluster, name, words, node=0, **variables):
     """Run a standby until it prints a line with these words, and return that line."""
-    following = shell(cluster, cluster.nodes[node], ("prepare", name), variables)
+    following = shell(cluster, cluster.nodes[node], ("standby-prepare", name), variables)
     with subprocess.Popen(**following, stdout=subprocess.PIPE, process_group=0) as standby:
         try:
             return next(line for line in standby.stdout if words in line)
@@ -76,7 +71,7 @@ class SeededCluster(KeyedCluster):
 
 def streams_when_well(cluster):
     """Wait until all is well with all nodes and three copies, and return the stream of each event."""
-    assert "all is well" in run(cluster, "wait")
+    assert "all is well" in run(cluster, "restore-wait")
     status = json.loads(cluster.admin("status", "--json"))
     assert len(status["nodes"]) == len(cluster.nodes)
     assert min(len(row["replicas"]) for row in status["partitions"]) >= 3
@@ -103,14 +98,20 @@ def test_an_encrypted_backup_is_split_into_a_cluster_with_another_key(tmp_path):
         point = back_up(old.user("backup", "--backup"))
     with KeyedCluster(home, nodes=1) as new:
         restored = run(
-            new, "prepare", "switch", K="4", URL=str(repository), ID=point["cluster_id"], TIME=point["until"]
+            new,
+            "standby-prepare",
+            "standby-switch",
+            K="4",
+            URL=str(repository),
+            ID=point["cluster_id"],
+            TIME=point["until"],
         )
-        run(new.serve(), "renew")
+        run(new.serve(), "restore-renew")
 
         assert "partitions 0-8" in restored
         assert back_up(home / "new-backup.rewind")["cluster_id"] != point["cluster_id"]
         assert "Placed" in new.admin("read", "order")
-        assert "all is well" in run(new, "wait")
+        assert "all is well" in run(new, "restore-wait")
 
 
 def test_a_cluster_is_split_on_its_own_machines_with_a_warning_and_the_split_is_undone(tmp_path):
@@ -125,12 +126,14 @@ def test_a_cluster_is_split_on_its_own_machines_with_a_warning_and_the_split_is_
             store.append_many([(name, event, 0) for name in together])
             list(reader := store.read_all())
             variables = {"K": "2", "URL": str(repository), "ID": json.loads(cluster.admin(*backup))["cluster_id"]}
-            warning = follow(cluster, "follow beside", "separates", **variables)
+            warning = follow(cluster, "partitions-follow-beside", "separates", **variables)
             store.append("later", event)
         variables["TIME"] = json.loads(cluster.admin(*backup))["until"]
         cluster.stop()
-        outputs = [run(cluster, "prepare", "switch beside", node=number, **variables) for number in range(3)]
-        run(cluster, "no seed", node=3)
+        outputs = [
+            run(cluster, "standby-prepare", "partitions-switch-beside", node=number, **variables) for number in range(3)
+        ]
+        run(cluster, "partitions-no-seed", node=3)
 
         assert len(cluster.serve().leaders()) == 4
         assert all("Restored" in each and warning in each for each in outputs)
@@ -142,7 +145,7 @@ def test_a_cluster_is_split_on_its_own_machines_with_a_warning_and_the_split_is_
 
         cluster.stop()
         for number in range(4):
-            run(cluster, "undo split", node=number)
+            run(cluster, "partitions-undo-split", node=number)
 
         assert len(cluster.serve().leaders()) == 2
         assert streams_when_well(cluster) == [*together, "later"]
@@ -160,14 +163,16 @@ def test_without_the_repository_the_newest_standby_is_the_only_seed_and_the_othe
             old.admin("append", stream, "--type", "Placed", "--data", "{}")
             variables = {"URL": str(repository), "ID": json.loads(old.admin(*backup))["cluster_id"]}
             for number in standbys:
-                line = follow(new, "follow", "Restored", node=number, **variables)
+                line = follow(new, "standby-follow", "Restored", node=number, **variables)
         old.stop()
         repository.rename(tmp_path / "lost")
 
         new.seed_count = 1
-        assert "Restored" in run(new, "prepare", "switch", TIME=re.search(r"up to (\S+):", line)[1], **variables)
+        assert "Restored" in run(
+            new, "standby-prepare", "standby-switch", TIME=re.search(r"up to (\S+):", line)[1], **variables
+        )
         for number in 1, 2:
-            run(new, "prepare", "behind", node=number)
+            run(new, "standby-prepare", "standby-behind", node=number)
 
         assert streams_when_well(new.serve()) == ["on-all", "on-the-newest"]
         new.stop()
@@ -189,19 +194,19 @@ def test_a_standby_that_is_started_over_drops_deleted_events_and_can_take_over(t
         with rewind.connect(old.url, credentials=old.key, timeout=WAIT_MAX_S) as store:
             store.append("deleted", rewind.NewEvent("Placed", b"a-deleted-text"))
             variables = {"URL": str(repository), "ID": json.loads(old.admin(*backup))["cluster_id"]}
-            follow(new, "follow", "Restored", **variables)
+            follow(new, "standby-follow", "Restored", **variables)
             store.delete_stream("deleted")
         old.admin("deletions", "--wait")
         assert has_deleted_event()
 
         old.admin(*backup, "--full")
-        follow(new, "follow again", "Restored", **variables)
-        run(new, "replace standby")
+        follow(new, "standby-follow-again", "Restored", **variables)
+        run(new, "standby-replace-standby")
         old.admin("append", "later", "--type", "Placed", "--data", "{}")
         until = json.loads(old.admin(*backup))["until"]
-        follow(new, "follow", "Restored", **variables)
+        follow(new, "standby-follow", "Restored", **variables)
         shutil.rmtree(new.nodes[0].directory / "next")
 
         assert not has_deleted_event()
-        assert "Restored" in run(new, "prepare", "switch", TIME=until, **variables)
+        assert "Restored" in run(new, "standby-prepare", "standby-switch", TIME=until, **variables)
         assert "Placed" in new.serve().admin("read", "later")

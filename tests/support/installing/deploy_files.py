@@ -49,14 +49,6 @@ def commands(path: Path) -> list[list[str]]:
     return [[line.lstrip("# ") for line in paragraph.splitlines()] for paragraph in paragraphs]
 
 
-def block(page: str, name: str) -> str:
-    """Return a named block of commands of a page."""
-    (text,) = re.findall(
-        rf'^ *```bash title="{name}"\n(.*?)^ *```', _text(DEPLOY.parent / "docs" / page), re.MULTILINE | re.DOTALL
-    )
-    return text
-
-
 def parsed(path: Path) -> Any:
     """Return the document of a YAML file."""
     return yaml.safe_load(path.read_text("utf-8"))

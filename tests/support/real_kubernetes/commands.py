@@ -10,18 +10,12 @@ VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 OLD_VERSION, OLD_RELEASE = "0.9.0", "59e8b45823a36990e9584fde1b945b1b64fe15ce"
 
 
-def _lines(text: str) -> list[str]:
+def command_lines(text: str) -> list[str]:
+    """Return a script's commands, each joined into one line."""
     return re.sub(r"&&\n *", "&& ", re.sub(r"\\\n *", "", textwrap.dedent(text))).splitlines()
-
-
-def block(page: str, title: str) -> list[str]:
-    """Return the lines of a block of a page in `docs/operate`."""
-    text = (ROOT / "docs/operate" / page).read_text("utf-8")
-    (found,) = re.findall(rf'^ *```bash title="{title}"\n(.*?)^ *```', text, re.MULTILINE | re.DOTALL)
-    return _lines(found)
 
 
 def header(manifest: Path) -> list[list[str]]:
     """Return the commands at the top of a manifest, paragraph by paragraph."""
     paragraphs = re.findall(r"(?:^# {5}.*\n)+", manifest.read_text("utf-8"), re.MULTILINE)
-    return [_lines(re.sub("^#", "", text, flags=re.MULTILINE)) for text in paragraphs]
+    return [command_lines(re.sub("^#", "", text, flags=re.MULTILINE)) for text in paragraphs]

@@ -9,7 +9,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from real_kubernetes.commands import ROOT, block
+from manual import block
+
+from real_kubernetes.commands import ROOT, command_lines
 
 SCRIPT = Path(__file__).with_name("kubernetes.sh")
 HUB = "10.77.0.1"  # the address at which pods reach the servers of the tests
@@ -31,8 +33,8 @@ def until(condition, what):
     return result
 
 
-def manual(title):
-    return block("kubernetes.md", title)
+def manual(name, topic="kubernetes"):
+    return command_lines(block(f"{topic}-{name}"))
 
 
 def is_ready(pod):

@@ -4,18 +4,18 @@ import re
 import shutil
 from signal import SIGCONT, SIGSTOP
 
+from manual import block
+
 import rewind
 from real_nodes.cluster import WAIT_MAX_S
-from real_nodes.guides import block
 from real_nodes.shell import run_script
 
-RUNBOOK = "operate/runbook.md"
 STREAMS = [f"order-{number}" for number in range(8)]
 
 
-def script(title, cluster, node, **words):
+def script(name, cluster, node, **words):
     """Return a block for a node, with values in place of its addresses and of some words."""
-    text = block(RUNBOOK, "bash", title)
+    text = block(name)
     for word, value in words.items():
         text = re.sub(rf"\b{word}\b", str(value), text)
     text = text.replace("a.example:7070", cluster.servers)
@@ -29,17 +29,17 @@ def run(*arguments, **words):
 
 def replace_data(cluster, node):
     """Follow "A node has lost its data" up to the start of the empty node."""
-    run_script(script("lost: check", cluster, node, n1=node.name).rstrip() + " --wait")
+    run_script(script("lost-check", cluster, node, n1=node.name).rstrip() + " --wait")
     if node.process:
         node.stop()
-    run("lost: set aside", cluster, node)
+    run("lost-set-aside", cluster, node)
     cluster.start_node(node)
 
 
 def give_up_data(cluster, node):
     """Follow "A node has lost its data" to its end."""
     replace_data(cluster, node)
-    assert "all is well" in run("lost: wait", cluster, node)
+    assert "all is well" in run("lost-wait", cluster, node)
     shutil.rmtree(f"{node.directory}-kept")
 
 

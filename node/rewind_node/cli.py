@@ -1,7 +1,8 @@
 """The `rewind-node` command: run a node, a local cluster or the failover demo; restore, recover or dump data.
 
 Whatever goes wrong, the user gets one line on standard error and an exit code (`rewind_node.exits`), never a
-traceback. Each command imports what it needs when it runs, so that `--help` and mistakes are answered at once.
+traceback. Each command imports what it needs when it runs, so that `--help` and mistakes are answered at once, and
+`--help` needs no library of the extra `node`.
 """
 
 import os
@@ -13,13 +14,11 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import click
-import structlog
 from click.core import ParameterSource
 
 from rewind_cluster import fast
 from rewind_cluster.errors import ClusterError
 from rewind_cluster.util.terminal import escape_error, escape_json, escape_lines
-from rewind_node.base import logs
 from rewind_node.base.log_writer import standard_error_taken_over, wrap_plain_lines
 from rewind_node.base.version import VERSION
 from rewind_node.config import config_text
@@ -93,6 +92,10 @@ def run(**flags: object) -> int:
 
     On SIGTERM it transfers its leaderships, then exits.
     """
+    import structlog  # noqa: PLC0415 - see the module's docstring
+
+    from rewind_node.base import logs  # noqa: PLC0415
+
     options = resolve(flags, os.environ)
     logs.configure(options.log_level, options.log_format, node=options.name)
     if options.beyond_loopback and options.insecure:
@@ -184,6 +187,7 @@ def restore(**flags: Any) -> None:
     200,000 undone_deletions (time, context, stream, versions, fields, and kind: delete_context, delete, truncate, erase
     or erase_fields).
     """
+    from rewind_node.base import logs  # noqa: PLC0415
     from rewind_node.tools.options import resolve_offline  # noqa: PLC0415 - see the module's docstring
     from rewind_node.tools.restore import command  # noqa: PLC0415
 
@@ -342,6 +346,8 @@ def execute(arguments: Sequence[str]) -> int:
         _discard_output()
         return 0
     except Exception as error:  # noqa: BLE001 - the last line of defence against a traceback
+        import structlog  # noqa: PLC0415 - see the module's docstring
+
         message, code = _explain(error)
         if not structlog.is_configured() and _asks_for_json(arguments):
             wrap_plain_lines()
@@ -377,6 +383,8 @@ def _explain(error: Exception) -> tuple[str, int]:
             return str(error), StorageError.exit_code
         case OSError(filename=str() as path):
             return f"{path}: {error.strerror}", StorageError.exit_code
+    import structlog  # noqa: PLC0415 - see the module's docstring
+
     structlog.get_logger().debug("internal error", exc_info=error)
     return f"internal error, please report it: {type(error).__name__}: {error}", INTERNAL_ERROR
 

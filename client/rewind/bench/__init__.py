@@ -1,4 +1,4 @@
-"""The implementation of `rewind bench`. It needs the extra `bench`; nothing else in the client imports it.
+"""The implementation of `rewind bench`. A run needs the extra `bench`. Nothing else in the client imports this package.
 
     plan                                  the options of each workload
     commands                              the subcommands, from options to output

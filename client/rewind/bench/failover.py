@@ -18,8 +18,6 @@ from dataclasses import dataclass
 from random import SystemRandom
 from typing import Any
 
-import psutil
-
 from rewind.aio.store import AsyncStore, Connecting
 from rewind.bench.figures import Findings, spreads_of, totals
 from rewind.bench.fleet import BenchError
@@ -28,6 +26,9 @@ from rewind.bench.nodes import LocalNode, leaders_of, local_nodes
 from rewind.bench.trickle import Trickle
 from rewind.bench.workloads import Bench
 from rewind.errors import RewindError
+
+with suppress(ModuleNotFoundError):  # `--help` works without the extra; a run checks for it first.
+    import psutil
 
 # Signals are given by name, because Windows lacks two of them.
 SIGNALS = {"kill9": "SIGKILL", "sigstop": "SIGSTOP", "sigterm": "SIGTERM"}

@@ -7,8 +7,6 @@ HdrHistogram) keeps three significant digits, from a microsecond to ten minutes.
 from collections.abc import Iterable
 from typing import Any
 
-from hdrh.histogram import HdrHistogram
-
 HIGHEST_US = 600_000_000  # Ten minutes, far beyond any realistic timeout.
 FIGURES = 3  # significant digits
 KEPT_BITS = 11  # Latencies are rounded to the histogram's precision, so that the counters fit into the CPU cache.
@@ -21,6 +19,8 @@ class Histogram:
     """A histogram of latencies."""
 
     def __init__(self) -> None:
+        from hdrh.histogram import HdrHistogram  # noqa: PLC0415 - `--help` works without the extra
+
         self._histogram: Any = HdrHistogram(1, HIGHEST_US, FIGURES)
 
     @property

@@ -9,7 +9,8 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
-import psutil
+with suppress(ModuleNotFoundError):  # `--help` works without the extra; a run checks for it first.
+    import psutil
 
 SAMPLE_S = 1.0  # long enough to resolve one percent of a CPU
 BUSY_PERCENT = 5.0  # A process that uses less of one CPU is not listed.
@@ -57,7 +58,7 @@ class MachineLoad:
         return self.summary + (f": {others}" if others else "")
 
 
-def sample_machine_load(measured: Collection[psutil.Process], sample_s: float = SAMPLE_S) -> MachineLoad:
+def sample_machine_load(measured: Collection["psutil.Process"], sample_s: float = SAMPLE_S) -> MachineLoad:
     """Sample the CPU usage of all processes, except this one, the `measured` ones, and their children."""
     before = _cpu_by_process(psutil.process_iter())
     time.sleep(sample_s)
@@ -76,14 +77,14 @@ def sample_machine_load(measured: Collection[psutil.Process], sample_s: float = 
     )
 
 
-def _children(process: psutil.Process) -> list[psutil.Process]:
+def _children(process: "psutil.Process") -> list["psutil.Process"]:
     try:
         return list(process.children(recursive=True))
     except psutil.Error:
         return []
 
 
-def _cpu_by_process(processes: Iterable[psutil.Process]) -> dict[psutil.Process, float]:
+def _cpu_by_process(processes: Iterable["psutil.Process"]) -> dict["psutil.Process", float]:
     found: dict[psutil.Process, float] = {}
     for process in processes:
         with suppress(psutil.Error):  # The process has exited, or access is denied.
@@ -92,7 +93,7 @@ def _cpu_by_process(processes: Iterable[psutil.Process]) -> dict[psutil.Process,
     return found
 
 
-def _name(process: psutil.Process) -> str:
+def _name(process: "psutil.Process") -> str:
     try:
         words = process.cmdline() or [process.name()]
     except psutil.Error:
@@ -107,6 +108,6 @@ def anonymous_bytes(pid: int | None = None) -> int:
     return int(memory.rss - getattr(memory, "shared", 0))  # Only Linux counts mapped files separately.
 
 
-def cpu_seconds(processes: Iterable[psutil.Process]) -> float:
+def cpu_seconds(processes: Iterable["psutil.Process"]) -> float:
     """Return the CPU time that processes have used, leaving out those that have exited."""
     return sum(_cpu_by_process(processes).values(), 0.0)

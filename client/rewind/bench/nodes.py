@@ -7,13 +7,15 @@ the node's address, so that an unrelated process is never measured or killed.
 import os
 import signal
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import psutil
-
 from rewind.bench.machine import anonymous_bytes, cpu_seconds
+
+with suppress(ModuleNotFoundError):  # `--help` works without the extra; a run checks for it first.
+    import psutil
 
 DATA_FILE = "data.mdb"
 BLOCK_BYTES = 512  # The unit of `st_blocks`, whatever the file system's block size is.
@@ -31,7 +33,7 @@ class Usage:
 class LocalNode:
     """A node whose process runs on this machine."""
 
-    def __init__(self, name: str, process: psutil.Process) -> None:
+    def __init__(self, name: str, process: "psutil.Process") -> None:
         self.name = name
         self.process = process
         self._data_file = _data_file(process)
@@ -66,7 +68,7 @@ def local_nodes(status: Mapping[str, Any]) -> list[LocalNode]:
     return found
 
 
-def _process(pid: object, address: str) -> psutil.Process | None:
+def _process(pid: object, address: str) -> "psutil.Process | None":
     port = address.rpartition(":")[2]
     if not isinstance(pid, int) or pid == os.getpid():
         return None
@@ -82,7 +84,7 @@ def _process(pid: object, address: str) -> psutil.Process | None:
     return process if port.isdigit() and int(port) in listening else None
 
 
-def _data_file(process: psutil.Process) -> Path | None:
+def _data_file(process: "psutil.Process") -> Path | None:
     try:
         paths = [Path(opened.path) for opened in process.open_files()]
     except (psutil.Error, OSError):

@@ -53,7 +53,7 @@ def test_contradictory_options_are_reported_in_one_line(capsys: pytest.CaptureFi
     assert "--streams" in lines[0]
 
 
-@pytest.mark.parametrize("words", [["bench", "append"], ["bench", "--help"]])
+@pytest.mark.parametrize("words", [["bench", "append"], ["bench", "failover"]])
 def test_without_its_libraries_it_says_what_to_install(
     words: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

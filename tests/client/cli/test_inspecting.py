@@ -139,7 +139,7 @@ def test_a_group_shows_how_many_of_its_events_have_expired(run, store, monkeypat
     assert max((each["beyond_retention"], each["expired"]) for each in states) == (3, 3)
 
 
-@pytest.mark.slow  # The help of `bench` needs matplotlib.
+@pytest.mark.slow  # The help of `bench` imports all benchmarks.
 def test_no_summary_of_a_command_is_cut_off():
     groups = [
         command_line,

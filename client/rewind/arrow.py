@@ -74,6 +74,13 @@ class EventTable:
     those of `read_all`. Raises `InvalidArgument`, `DeadlineExceeded` and `EventsDeleted`.
 
     Later appends do not change the table. Deletions and retention do, even during a scan.
+
+    Each use reads the events again, so keep the store open. A new table with `after=table.checkpoint` continues where
+    this one ends. A failed read raises in the consumer, and `error` has the original exception. Events that are not
+    JSON cause one warning from the logger `rewind.client`, and `data_not_json` counts them.
+
+    In a Parquet copy, Polars takes `data` and `metadata` for binary columns, so cast them there:
+    `frame["data"].cast(polars.String).str.json_path_match("$.owner")`.
     """
 
     until: int

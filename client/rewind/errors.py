@@ -19,7 +19,7 @@
     ├── OutcomeUnknown         an append that may or may not have been written
     ├── DeadlineExceeded       a read that got no answer in time: try again        (retriable)
     ├── ProtocolError          a node violated the protocol
-    │   └── EventsLost         disks have gone back in time, and a running reader has seen events that were lost
+    │   └── EventsLost         a reader has seen events that were lost when nodes were reverted to disk snapshots
     └── Closed                 the store has been closed, or belongs to another process
 
 `retriable` says whether it is always safe to repeat the same call. After `OutcomeUnknown` that depends on the call.
@@ -143,6 +143,13 @@ class EventsDeleted(RewindError):  # noqa: N818
     From a read of one stream, or an append: `first_version` is the stream's first remaining version. The append was not
     written now, but an earlier attempt may have been. From `read_all` or a subscription that retention has overtaken:
     `checkpoint` is where to continue. An attribute that does not apply is None.
+
+    An append raises it if the event after its `expected` version is gone, also with `NO_STREAM`, because Rewind then
+    cannot tell a retry from a conflict.
+
+    Events that expired before they were deleted count as expired. So do those for which the order is unknown: in a
+    group that has fallen behind the retention, and in `subscribe_stream` if the deletion is older than the replica or
+    than its upgrade from 0.3.0.
     """
 
     def __init__(self, text: str, first_version: int | None = None, checkpoint: str | None = None) -> None:
@@ -220,6 +227,9 @@ class OutcomeUnknown(RewindError):  # noqa: N818
     or task gives the same store the same event objects, within a minute.
 
     Where that call is out of reach, as in a future's callback, use `store.append_many(error.parts, marks=error.marks)`.
+
+    A callback must hand the error to another thread for that retry. Once the first attempt's events are deleted or
+    erased, a repetition with expected versions, or with the same event objects, raises `EventsDeleted`.
     """
 
     def __init__(
@@ -252,12 +262,18 @@ class ProtocolError(RewindError):
 
 
 class EventsLost(ProtocolError):  # noqa: N818
-    """A reader has seen events that the cluster has lost, because disks were put back to snapshots.
+    """A reader has seen events that the cluster has lost, because nodes were reverted to disk snapshots.
 
     New events get the positions of the lost ones. So do not resume from a checkpoint before the cluster is recovered.
 
     A projection raises it at each start too, until the cluster is recovered or the read model is rebuilt. For that its
     checkpoint has the timestamp of each partition's last event, unless a runner before 0.10.0 has written it.
+
+    A running reader compares the timestamp of its last event, so it notices a loss even if new events have passed its
+    position. Only positions are compared for a checkpoint that you store yourself, between the pages of a read, if that
+    event was deleted or has expired, and with nodes before 0.9.0. A subscriber that reconnects to the gateway compares
+    the 64 partitions with the newest events. If the disk snapshots are older than the context, the reader may get
+    `ContextNotFound` instead.
     """
 
 

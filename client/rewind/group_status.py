@@ -68,6 +68,10 @@ class ParkedEvent:
 
     `attempts`: how often it has failed. `replaying`: a replay was requested and is not acknowledged yet.
     If the event was deleted or has expired, `event` has only its partition and position, and `event.erased` is true.
+
+    `reason` may quote the event, so it is removed with the event's content, and has left the files by `gone_before`.
+    After an erasure of fields, it goes with the partition's next log snapshot, usually within seconds. A reason that
+    quotes another event is not recognized.
     """
 
     event: Event

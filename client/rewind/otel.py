@@ -53,6 +53,10 @@ class Tracing:
     """Traces appends and the handling of events. One instance can serve many stores, blocking or asyncio.
 
     `tracer_provider`: the provider that creates the spans; None for the global one.
+
+    Reactors open the span of `processing` themselves, around `react` and its commands. A timer fires in a span that
+    links to the last append which changed its stream's timers, if that is among the stream's last 100 events. These
+    spans record an exception's class and traceback, but not its message. A projection's handler must open its own span.
     """
 
     def __init__(self, tracer_provider: TracerProvider | None = None) -> None:

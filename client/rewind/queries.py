@@ -15,6 +15,9 @@ class Match:
 
     A query is one `Match`, or a list of up to 64, joined by "or", with at most 64 tags and 256 types in all.
 
+    Tags are compared exactly, including case. An event is returned once, however many matches select it. The index
+    makes rare tags and types quick to find, but gains little for those that most events have.
+
     >>> result = store.append("student-3", NewEvent("Joined", b"{}", tags=["course:7", "student:3"]))
     >>> [event.stream for event in store.read_all(query=rewind.Match(types=["Joined", "Left"], tags=["course:7"]))]
     ['student-3']
@@ -39,6 +42,13 @@ class Condition:
     `after` is a checkpoint, a position in an ordered context, or None if there must be no such event at all. Every
     stream of the append must begin with `prefix`. Unless the context is ordered, `prefix` must contain a partition key.
     After a read, use the `condition` of its iterator, which cannot differ from what was read.
+
+    `after` means "I have seen everything up to here", so earlier matches never fail the append. After a read with
+    `reverse=True` and a `limit`, `after` is the newest position. That suits finding the next invoice number, but
+    nothing checks the older events that you did not read.
+
+    The append needs permission to read. It raises `CrossPartition` if it breaks the rules of `prefix`, and
+    `EventsDeleted` if events beyond `after` have expired.
 
     >>> is_free = rewind.Condition(rewind.Match(tags=["seat:12"]), prefix="{flight-7}")
     >>> booked = NewEvent("Booked", b"{}", tags=["seat:12"])

@@ -58,10 +58,14 @@ class MemoryCluster:
 
     It has no keys: where `REWIND_CREDENTIALS` may be set, connect with `credentials=""`.
 
-    `partitions`: as many as your real cluster has, so that the same streams share a partition. `port`: the
-    one to listen on, or 0 for any that is free.
+    `partitions`: as many as your real cluster has, so that the same streams share a partition. The default is 16,
+    whereas `rewind-node run` creates 6 and `rewind-node dev` 4. `port`: the one to listen on, or 0 for any that is
+    free.
 
     A failure lasts for a `with` block. Clients try again until their `timeout`, so give those calls a short one.
+
+    A call that is still retrying when the block ends succeeds. Tests may freeze time, as with freezegun, but timeouts,
+    `retry_after` and a stored event's `time` use the real clock regardless.
     """
 
     def __init__(self, *, partitions: int = PARTITIONS, port: int = 0) -> None:

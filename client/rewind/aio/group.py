@@ -132,7 +132,10 @@ class AsyncGroup(AsyncIterator[AsyncDelivery]):
     settles nothing: an event stays in flight until `ack`, `nack` or `park`, up to 1,024 events per partition.
 
     It retries after every error except `ContextNotFound`, `InvalidArgument`, `TooLarge`, `AccessDenied`, `Overloaded`,
-    and `Closed` from its store. It logs failures that persist.
+    `EventsDeleted`, `ProtocolError` (which includes `EventsLost`), and `Closed` from its store. It logs failures that
+    persist.
+
+    Run blocking work with `asyncio.to_thread`. A member whose event loop is blocked keeps its partitions, and logs it.
 
     >>> (await store.append("order-1", NewEvent("OrderPlaced", b"{}"))).version
     1

@@ -31,9 +31,9 @@ class AsyncSubscription(AsyncIterator[Event]):
 
     Use it as an async context manager, or `close` it. It starts when it is entered, awaited, or first asked for an
     event; `NOW` means that moment. Events of one partition come in order, those of several as they arrive. It retries
-    after every error except `ContextNotFound`, `InvalidArgument`, `AccessDenied`, the subscription limit
-    (`Overloaded`), and `Closed` from its store. It logs failures that persist.
-    `AsyncStore.subscribe_stream` returns one for a single stream.
+    after every error except `ContextNotFound`, `InvalidArgument`, `TooLarge`, `AccessDenied`, `EventsDeleted`,
+    `ProtocolError` (which includes `EventsLost`), the subscription limit (`Overloaded`), and `Closed` from its store.
+    It logs failures that persist. `AsyncStore.subscribe_stream` returns one for a single stream.
     """
 
     def __init__(self, engine: LoopEngine, start_position: StartPosition, timeout_us: int, old: OldTokens) -> None:

@@ -57,6 +57,10 @@ def settle(
 
     Raises `InvalidArgument` for workers that share a group or a checkpoint, for a chain that does not end within
     `max_rounds` steps, and if the workers add more than `max_events`. A timer for ever later times is no such chain.
+
+    The clock stays at `now`, so you can settle in steps, and each test needs its own store. Timers within a tenth of a
+    second fire together. A reactor parks an erased event as usual, without an error. By default, 50 steps and 10,000
+    new events are allowed.
     """
     run_blocking(_Settling(InThread, workers, now, max_rounds, max_events).run())
 

@@ -52,11 +52,18 @@ class Delivery:
         """Reject the event, to be redelivered after `retry_after` seconds. Its stream waits that long.
 
         After `max_attempts` it is parked.
+
+        The delay follows the nodes' clocks, and survives restarts and rebalancing.
         """
         return self._deliveries.nack(self._held, self.attempt, check_retry_after(retry_after))
 
     def park(self, reason: str | BaseException) -> bool:
-        """Dead-letter the event for an operator, with up to 200 characters of the text or the exception."""
+        """Dead-letter the event for an operator, with up to 200 characters of the text or the exception.
+
+        In each partition, a group can have 1,000 parked events, and the groups of all contexts together 100,000. Beyond
+        that, the member logs a warning and delivers the event again after 30 seconds, while its stream waits.
+        `rewind status` shows which groups have parked events.
+        """
         return self._deliveries.park(self._held, self.attempt, check_reason(reason))
 
 
@@ -73,7 +80,8 @@ class Group(Iterator[Delivery]):
     1,024 events per partition.
 
     It retries after every error except `ContextNotFound`, `InvalidArgument`, `TooLarge`, `AccessDenied`, `Overloaded`,
-    and `Closed` from its store. It logs failures that persist.
+    `EventsDeleted`, `ProtocolError` (which includes `EventsLost`), and `Closed` from its store. It logs failures that
+    persist.
 
     >>> store.append("order-1", NewEvent("OrderPlaced", b"{}")).version
     1

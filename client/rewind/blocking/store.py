@@ -67,6 +67,19 @@ def connect(
     Raises `Unavailable` if no node answers in time, `ContextNotFound`, `InvalidArgument`, `AccessDenied`,
     `ProtocolError`.
 
+    The URL is the usual way to name the nodes. If several places name them, the first of these counts: `where`, the
+    file in `credentials`, `REWIND_SERVERS`, the file in `REWIND_CREDENTIALS`. Pass `credentials=""` to ignore that last
+    variable. If every node rejects the client, or a permission is missing, calls raise `AccessDenied` at once.
+
+    If the nodes are in distant regions, let `timeout` allow at least two round trips between them, because a leader
+    must hear from a majority before it answers a read or starts a subscription.
+
+    If a process snapshot is restored more than once (Lambda SnapStart, CRIU, a cloned virtual machine), connect after
+    the restore, and append nothing before the snapshot. The clones would share a session, and the random event IDs that
+    were drawn in advance. If two clones use one sequence number for different events, the leader refuses the second,
+    which then appends in a new session, or raises `OutcomeUnknown` if its first attempt went into a dead connection.
+    But the same stream, type, data and ID count as a retry, and are not written.
+
     >>> with rewind.connect("rewind://127.0.0.1:7070/default?timeout=5") as store:
     ...     store.version("order-that-is-not-there")
     0
@@ -86,6 +99,14 @@ class Store:
     Every call takes `timeout`: its total time in seconds, retries included. Any thread can make calls. A store does not
     survive a fork: the child gets `Closed` and must connect again. Once neither the store nor any of its readers,
     subscriptions or groups is referenced, it is closed with a `ResourceWarning`.
+
+    A store that is garbage-collected still finishes its appends. A process pool cannot take a store as an argument. The
+    logger `rewind.client` reports connections and leader changes at INFO.
+
+    A signal handler's exception, such as a time limit, reaches the caller, and the next call works. A reader or
+    subscription that was waiting can go on. One that was taking events raises from then on, also for its checkpoint, so
+    resume from an earlier checkpoint. Under gevent, use `gevent.signal_handler`: a `KeyboardInterrupt` there can close
+    the store, become a `RuntimeError`, or block the store's I/O thread.
     """
 
     def __init__(self, target: Target, tracing: Tracing | None = None, lender: Ownership[Engine] | None = None) -> None:
@@ -177,8 +198,8 @@ class Store:
     ) -> AppendResult:
         """Append one event, or several atomically, to a stream, and return the last one's version and position.
 
-        `expected`: the version that the stream must have: a number, `NO_STREAM`, or `ANY`. When this returns, a
-        majority of the partition's replicas has the events on disk.
+        `expected`: the version that the stream must have: a number, `NO_STREAM` (which equals 0), or `ANY`. When this
+        returns, a majority of the partition's replicas has the events on disk.
 
         `idempotent`: write the events only if the stream does not have their IDs; otherwise return the original result,
         whichever client wrote them, while they are kept. Each event needs an `id`. The same ID with other content
@@ -189,6 +210,14 @@ class Store:
 
         Raises `WrongExpectedVersion`; `Unavailable`, `Overloaded` or `StorageFull` if this call wrote nothing;
         `InvalidArgument`, `TooLarge`, `Closed`; and `OutcomeUnknown`, which says how to retry safely.
+
+        `idempotent` needs permission to read, and a store caches up to a million IDs for it. Stores that append to one
+        stream in this way compete, so a writer that never pauses can hold the others up until their timeout.
+
+        For such a busy stream, or for several streams, derive the event's ID and a tag from the request's key, and pass
+        a `condition` on that tag, without an expected version or marks. A repetition gets the first result, because its
+        own event is the first match. It may differ in tags that the condition does not name, but other data raises
+        `ConditionFailed`.
 
         >>> placed = store.append("order-1", NewEvent("OrderPlaced", b"{}"), expected=NO_STREAM)
         >>> store.append("order-1", [NewEvent("OrderPaid", b""), NewEvent("OrderSent", b"")], placed.version).version
@@ -219,6 +248,9 @@ class Store:
 
         Waits only while the store is at its limit of appends in flight (backpressure). The future cannot be cancelled.
         It raises the errors of `append`, and the submitting thread can then retry in the same way.
+
+        With 64 or more appends in flight, the client coalesces small batches, which may delay an append by up to 50 ms.
+        With hundreds, Python's garbage collector runs often; `gc.set_threshold(50_000, 20, 100)` makes it run less.
 
         >>> futures = [store.submit("meter-1", NewEvent("Measured", str(number).encode())) for number in range(100)]
         >>> [future.result().version for future in futures][-1]
@@ -254,6 +286,9 @@ class Store:
         `marks`: names and the values to advance them to, atomically with the events, if any. Raises `StaleMark` if a
         mark is already at or past its value. A mark lives in the same partition as a stream of that name.
 
+        A repetition that also has your own event IDs and expected versions gets the first result instead of
+        `StaleMark`. Subscribers do not see marks, and a mark is deleted only with its context.
+
         >>> added = NewEvent("Added", b"{}")
         >>> results = store.append_many([("{cart-7}items", [added, added], NO_STREAM), ("{cart-7}totals", added, ANY)])
         >>> [result.version for result in results]
@@ -286,10 +321,14 @@ class Store:
 
         Its version stays, and the next append continues after the tombstone. Returns the tombstone's result, or None if
         the stream does not exist. `expected` is that of `append`. The call first waits until every consumer group has
-        acknowledged or parked the events that it deletes, unless `force` is true.
+        acknowledged, parked or filtered out the events that it deletes, unless `force` is true.
 
         Raises `GroupBehind`, and the errors of `append`. After `OutcomeUnknown`, call again: with an expected version,
         a repetition from any process gets the first result. With `ANY` it is a new deletion.
+
+        A repetition is recognized only while the tombstone is in the stream. `streams` leaves a deleted stream out
+        until its next append. If the stream expires while the call waits for groups, the call ends as for a stream that
+        does not exist.
 
         >>> added = store.append("cart-7", NewEvent("Added", b"{}"))
         >>> store.delete_stream("cart-7").version
@@ -321,7 +360,7 @@ class Store:
     def erase(
         self, stream: str, versions: Iterable[int] | All, expected: int = ANY, *, timeout: float | None = None
     ) -> AppendResult | None:
-        """Erase the data, metadata and IDs of events permanently, and append the tombstone `$erased`.
+        """Erase the data, metadata, tags and IDs of events permanently, and append the tombstone `$erased`.
 
         The events keep their stream, version, type, position and time. `versions`: up to 4,096, or `rewind.ALL` for all
         events so far. It does not wait for groups. The result and the other errors are those of `delete_stream`.
@@ -351,6 +390,14 @@ class Store:
 
         Raises `InvalidArgument` if an event's data must be searched and is no JSON object. The rest is as in `erase`.
 
+        Data with over 32,768 values or 500 levels is refused too, so use `erase` for it. A tag is erased only if you
+        name it. The remaining values keep their spelling, and no call can give a field another value. If you erase the
+        tombstone itself, rebuild the projections that were behind.
+
+        The events keep their IDs, so a repeated command with an `id`, or append with `expected`, gets its first result.
+        With `idempotent=True` or a condition, a repetition may be refused. A repeated import reports a conflict. But if
+        you erase `$id`, or a condition's tag, a repetition may store the data again.
+
         >>> placed = store.append("order-70", NewEvent("Placed", b'{"name":"Ada","cents":990}'))
         >>> result = store.erase_fields("order-70", [1], ["name", "phone"])
         >>> result.matched, [event.data for event in store.read("order-70", limit=1)]
@@ -374,6 +421,18 @@ class Store:
         partition. Each call sets both limits; None is no limit. Expired events cannot be brought back.
 
         Raises `ContextNotFound`, `InvalidArgument`, `AccessDenied`, `Unavailable`, `OutcomeUnknown`.
+
+        The command `rewind context retention` differs: it keeps a limit that you leave out.
+
+        Events never expire early by the nodes' clocks, and at most two steps late. A step is 10 s, or a hundredth of
+        `max_age` if that is longer, and a new leader begins a new step. Events that were stored together expire
+        together. Expiry pauses while a leader is cut off from the leader of partition 0, or its clock is ahead of the
+        others. A new reader starts at the oldest event that is not due to expire.
+
+        If the clocks jump forward by over a minute, `max_age` ignores the jump for an hour, even across restarts, and
+        the status reports it, so that you can correct the time. Nodes also wait after downtime of the whole cluster,
+        but report only downtime of over an hour. A node with an empty or restored data directory trusts its clock at
+        once, and the other nodes stop waiting if their clocks agree with it.
 
         >>> from datetime import timedelta
         >>> context = store.create_context("clicks")
@@ -400,13 +459,21 @@ class Store:
         """Return an iterator over a stream's events with versions above `after`; empty if there is no such stream.
 
         `reverse`: newest first. `limit`: that many at most. `consistency="any"` reads any replica, which may lag; with
-        `at_least`, a token, it has caught up that far. `timeout` applies to each chunk of about 1,000 events.
-        `consistency="leader"` saves the leader's round trip to its followers, and may lag only while leaders change.
-        `before`: only versions below it. To page backwards, give the last version of the previous page.
+        `at_least`, a consistency token, it has caught up that far. `timeout` applies to each chunk of about 1,000
+        events. `consistency="leader"` saves the leader's round trip to its followers, and may lag only while leaders
+        change. `before`: only versions below it. To page backwards, give the last version of the previous page.
 
         The iterator raises `DeadlineExceeded` and `ProtocolError`, and resumes if it is called again. Its `token`
         covers what it has read. It raises `EventsDeleted` at an event that was deleted or has expired; `after=None`
         reads the events that are left.
+
+        With "any", a replica that is rarely read can be a fifth of a second behind. "leader" suits a read before an
+        append with `expected` or a condition, which is refused if you have missed an event. Nothing checks a decision
+        that appends nothing, so confirm that with an ordinary read.
+
+        Once events have expired in its partition, a stream may have begun again, so an `after` above its version raises
+        `EventsDeleted`. To continue after a long pause, read your last event once more, and start over if its
+        `position` differs.
 
         >>> result = store.append("order-2", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
         >>> [(event.version, event.type) for event in store.read("order-2")]
@@ -454,13 +521,28 @@ class Store:
         `tags`: only events with all of these. `query`, in place of `types` and `tags`: a `Match`, or a list of them.
         Both use an index. After the last event, the iterator's `condition` guards an append that was decided on them.
 
-        `ordered`: one order over all partitions, the same for every reader, with causes before their effects. `until`,
-        a `datetime` or an event's `timestamp`: read the context as it was then, that moment included. Both need the
-        leaders of all partitions. `reverse`, with `ordered` or in an ordered context: newest first, down to `after`.
+        `ordered`: a total order over all partitions, the same for every reader, with causes before their effects.
+        `until`, a `datetime` or an event's `timestamp`: read the context as it was then, that moment included. Both
+        need the leaders of all partitions. `reverse`, with `ordered` or in an ordered context: newest first, down to
+        `after`.
 
         The iterator raises `DeadlineExceeded` and `ProtocolError`, and resumes if it is called again; its `checkpoint`
         includes the event just yielded. It skips deleted events. It raises `EventsDeleted` if events after its
         checkpoint have expired; with `skip_expired` it logs a warning and continues.
+
+        The total order is by `(timestamp, partition, position)`, and is the default only over HTTP. It holds even if
+        the nodes' clocks differ, except for a second after most of them jump forward by over a minute. Two `submit`s to
+        different partitions have no order unless you wait between them, and in rare cases another partition's events
+        come between those of one append.
+
+        An ordered read ends at a *cut*: a timestamp at or below which the partitions agree to stamp no further event.
+        So it has all that was acknowledged before the call, and no later read finds an earlier event. In a partitioned
+        context it refuses `consistency="any"`, and with "leader" it is linearizable all the same, and no faster.
+
+        `until` includes the whole microsecond of a `datetime`. The call waits for a time up to a second ahead of the
+        cluster, and raises `InvalidArgument` for a later one, or for a Unix time. `after` cannot be `NOW`. A read from
+        a position or a time has a `checkpoint` only once you have asked for an event. Events that are deleted during
+        the read do not count towards `limit`.
 
         >>> placed = store.append("order-3", NewEvent("OrderPlaced", b"{}"))
         >>> events = store.read_all(types=["OrderPlaced"], prefix="order-")
@@ -584,10 +666,17 @@ class Store:
         the start position; the iteration has no timeout.
 
         `after` may also be a time or a position, as in `read_all`. The subscription waits for a future position.
-        `ordered`: the one order of `read_all`. Events come a little later, and wait while a partition has no leader.
+        `ordered`: the total order of `read_all`. Events come a little later, and wait while a partition has no leader.
 
         Raises `InvalidArgument` (also for a checkpoint beyond the newest event), `DeadlineExceeded`, or `Overloaded` if
         the store has too many subscriptions. `EventsDeleted` and `skip_expired` are as in `read_all`.
+
+        At a future position, `read_all` is empty, and a group raises an error. A position over ten million ahead is
+        always refused, because it is probably a Unix time. A time is that of the append, even for an imported event. A
+        time up to a minute ahead counts as `NOW`, and a later one is refused; with `ordered`, the limit is a second.
+
+        An ordered subscription after `NOW` or a time starts at a cut, and so misses no append that was in flight then.
+        A filter adds to its delay. Checkpoints work with and without `ordered`.
 
         >>> placed = store.append("order-4", NewEvent("OrderPlaced", b"{}"))
         >>> with store.subscribe(prefix="order-") as subscription:
@@ -637,6 +726,11 @@ class Store:
 
         Raises `InvalidArgument`, `TooLarge` and `Overloaded`; with `NOW`, also `DeadlineExceeded`.
 
+        With `skip_expired`, such a future version gives a warning and the stream from its first event. From a
+        checkpoint, the subscription catches up by scanning the partition. You can save the checkpoint before any event
+        has come. It may then repeat versions up to `after` if the partition did not answer within three seconds, which
+        logs a warning.
+
         >>> result = store.append("order-4", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
         >>> with store.subscribe_stream("order-4", after=1) as subscription:
         ...     result = store.append("order-4", NewEvent("OrderSent", b""))
@@ -685,6 +779,14 @@ class Store:
         Raises `InvalidArgument` (also for a checkpoint beyond the newest event) or `DeadlineExceeded`. If events expire
         before they are settled, the iterator raises `EventsDeleted` until the group is reset; with `skip_expired` it
         logs a warning and continues.
+
+        Rebalancing gives equal shares with few moves. A member that gives up a partition waits up to five seconds for
+        its events in flight. A member holds a window of 1,024 unsettled events and 4 MiB for each partition. While that
+        window is full, the partition delivers nothing new, and the member logs why.
+
+        Rewind finds an event that crashes its consumer in the exception's traceback, or by delivering the suspects
+        alone after the restart, so that only the failing event uses up attempts. Ctrl-C, `SystemExit` and cancellation
+        count as no failure: they close the group, and the event in progress comes again.
 
         >>> placed = store.append("order-1", NewEvent("OrderPlaced", b"{}"))
         >>> with store.group("mailer") as group:
@@ -790,6 +892,9 @@ class Store:
         `events`: what `parked` returned, or `(partition, position)` pairs; None for all. Those that are not parked are
         skipped. Raises `InvalidArgument`, `TooLarge`, `DeadlineExceeded`, `Unavailable`, `OutcomeUnknown`.
 
+        A replayed event is delivered alone, and its attempts count from 1 again. It never comes while another event of
+        its stream is in flight or waits for a retry. A replay drops an event that was deleted.
+
         >>> placed = store.append("order-1", NewEvent("OrderPlaced", b"{}"))
         >>> with store.group("mailer") as group:
         ...     taken = next(group).park("no address")
@@ -816,7 +921,7 @@ class Store:
     def create_context(self, name: str, ordered: bool = False, *, timeout: float | None = None) -> Context:
         """Create a context, or return the existing one if it is of the same kind.
 
-        `ordered`: all of it lives in one partition, with one order and atomic appends to any of its streams. Raises
+        `ordered`: all of it lives in one partition, with a total order and atomic appends to any of its streams. Raises
         `InvalidArgument` if it is of the other kind, `Unavailable`, `OutcomeUnknown`.
 
         >>> store.create_context("ledger", ordered=True).ordered
@@ -829,6 +934,8 @@ class Store:
 
         Its stores, subscriptions and groups get `ContextNotFound`. Raises that too, `InvalidArgument` for `default`,
         `DeadlineExceeded`, `Unavailable`, `OutcomeUnknown`.
+
+        The old context's stores and checkpoints do not work with a new context of the same name.
 
         >>> scratch = store.create_context("scratch")
         >>> store.delete_context("scratch")

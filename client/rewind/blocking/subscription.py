@@ -20,10 +20,14 @@ class Subscription(Iterator[Event]):
     """Every event of the context after a checkpoint, from `Store.subscribe`: first the past, then live, without end.
 
     Use it as a context manager, or `close` it. Events of one partition come in order, those of several as they arrive
-    or, with `ordered`, in one order.
-    It retries after every error except `ContextNotFound`, `InvalidArgument`, `AccessDenied`, the subscription limit
+    or, with `ordered`, in the total order. It retries after every error except `ContextNotFound`, `InvalidArgument`,
+    `TooLarge`, `AccessDenied`, `EventsDeleted`, `ProtocolError` (which includes `EventsLost`), the subscription limit
     (`Overloaded`), and `Closed` from its store. It logs failures that persist. `Store.subscribe_stream` returns one for
     a single stream.
+
+    Every ten seconds it checks its replica, and moves to another if that is over two seconds behind the leader. If no
+    replica can serve it for ten seconds, it logs a WARNING on `rewind.client`; an ordered subscription names the
+    partition that it waits for. Dropping the last reference also closes a subscription.
     """
 
     def __init__(self, engine: Engine, state: SubscriptionState, timeout_us: int) -> None:
@@ -53,6 +57,8 @@ class Subscription(Iterator[Event]):
         until all partitions have answered, but at most a second after the last catch-up message. After that second the
         event is yielded with `caught_up` still false. For an ordered subscription the past ends at the cluster's time
         when it began, and this one-second limit does not apply.
+
+        A loop that breaks at `caught_up` blocks if there is no past event. To catch up and stop, use `read_all`.
         """
         self._engine.check_process()
         return self._buffer.caught_up
@@ -76,6 +82,10 @@ class Subscription(Iterator[Event]):
         and those that the filter has skipped, so it can advance even if the list is empty.
 
         Raises what the iteration raises, and `Closed` once the subscription is closed.
+
+        The call may take a second longer than `timeout` while it checks that old buffered events were not deleted. Any
+        reader that cannot reach a partition stops handing out its buffered events after five seconds. Groups and
+        unordered subscriptions go on with the other partitions.
 
         >>> result = store.append("order-1", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
         >>> with store.subscribe_stream("order-1") as subscription:

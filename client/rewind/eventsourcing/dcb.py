@@ -2,6 +2,9 @@
 
 An application with dynamic consistency boundaries (DCB) is an ordered context with one stream, `dcb`. The library's
 tags, queries, conditions and positions are Rewind's. Tombstones and erased events are skipped, so they leave gaps.
+
+A failed condition raises `IntegrityError`, and exceeding a limit raises `DataError`. Take a read's `head` only after
+you have iterated over all its events.
 """
 
 from collections.abc import Sequence

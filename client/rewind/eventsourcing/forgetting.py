@@ -19,6 +19,13 @@ def forget(application: Application[Any], aggregate_id: UUID | str) -> datetime:
 
     Returns the time that `gone_before` must pass until the content is in no node's files. After an error, call it
     again. Raises `AggregateNotFoundError` if there never was such an aggregate.
+
+    It needs the permission `--delete` for the application's context and that of its snapshots. Without Python, run
+    `rewind erase ID --all` in both. If you erase only the events, the snapshots stay until an application with
+    `--delete` tries to load the aggregate. Snapshots alone may be deleted at any time.
+
+    A follower that lags may see only the aggregate's later events. With `AGGREGATE_CACHE_FASTFORWARD=n`, another
+    process's cache never notices an erasure, so call `forget` there too, or restart that process.
     """
     if not isinstance(application.recorder, RewindRecorder):
         raise ProgrammingError(f"{application.name} is not stored in Rewind; check its PERSISTENCE_MODULE")

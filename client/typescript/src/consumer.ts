@@ -71,7 +71,7 @@ export class Consumer {
   readonly #hangUp = new AbortController();
   #onFreeSlot = () => {};
   #seen: string | undefined;
-  /** After a failed request or a stale receipt, the gateway may have joined the group anew, and forgotten `#seen`. */
+  /** After a failed request or a stale receipt, the gateway may have joined the group again, and forgotten `#seen`. */
   #wasInterrupted = false;
 
   constructor(

@@ -95,7 +95,7 @@ export class EventsDeleted extends RewindError {
   declare readonly checkpoint?: string;
 }
 
-/** A subscription or worker has seen events that the cluster has lost, because disks were put back to snapshots. */
+/** A subscription or worker has seen events that were lost when nodes were reverted to disk snapshots. */
 export class EventsLost extends RewindError {
   static override readonly code = "EventsLost";
 }

@@ -14,7 +14,12 @@ export interface BinaryEvent {
   data: Uint8Array;
 }
 
-/** An event to append. Its `data` is stored as JSON, or exactly if it is a `Uint8Array`. */
+/**
+ * An event to append. Its `data` is stored as JSON, or exactly if it is a `Uint8Array`.
+ *
+ * An `Error` is stored with its enumerable fields, among which objects of `fetch` become `{}`. If it has none, it is
+ * stored with `name` and `message`.
+ */
 export type NewEvent<E extends AnyEvent = AnyEvent> = E & {
   /** A UUID; the default is a random one. Give your own if you may repeat the call. */
   id?: string | undefined;

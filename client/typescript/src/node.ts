@@ -8,6 +8,8 @@ import type { HttpResponse, Transport } from "./transport.js";
 /**
  * A transport on `node:http` and its global agents, which takes much less CPU time than Node's `fetch`.
  *
+ * Calls, retries and errors are the same as with `fetch`. A mock of `fetch` or a dispatcher of undici has no effect.
+ *
  * @example
  * const store = connect({ urls: "http://127.0.0.1:7073", transport: nodeHttp });
  */

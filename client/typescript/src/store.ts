@@ -30,6 +30,14 @@ type WithBytes<Options, Bytes extends boolean> = Options & { bytes?: Bytes | und
 /**
  * Returns a store. It sends nothing yet and needs no closing, so make one for the whole program.
  *
+ * In Next.js, calls bypass the data cache, so a page that reads is dynamic. Do not override that with
+ * `fetchCache = "force-cache"`. Next.js 14 still runs pages and GET routes during its build, unless they have
+ * `dynamic = "force-dynamic"`.
+ *
+ * The gateway sends no CORS headers, so serve it from the page's origin. A browser repeats a request after a broken
+ * connection, so there a write is refused unless it is safe to repeat. A browser also hides whether a request was sent,
+ * so a dead gateway gives `OutcomeUnknown`.
+ *
  * @example
  * type OrderEvent = { type: "Placed"; data: { buyer: string } } | { type: "Paid"; data: { cents: number } };
  * const store = connect<OrderEvent>({ urls: "http://127.0.0.1:7073" });
@@ -38,7 +46,20 @@ export function connect<E extends AnyEvent = AnyEvent>(options: ConnectOptions):
   return new Store(options);
 }
 
-/** One context of a Rewind cluster. A call retries by itself, but only where its write takes effect once. */
+/**
+ * One context of a Rewind cluster. A call retries by itself, but only where its write takes effect once.
+ *
+ * That holds with an `expected` version for each stream, `idempotent`, marks, or a condition that the write's own
+ * events match. Otherwise, or if time runs out, a lost answer throws `OutcomeUnknown`. Each error code of the gateway
+ * is a subclass of `RewindError`, with the problem's fields.
+ *
+ * After a broken connection, silence, a 5xx or a proxy's 404, a call goes to the next gateway. Such a 404 is thrown at
+ * once only if all URLs give it and none has ever worked. `subscribe` and `consume` throw only what waiting cannot
+ * cure, such as `AccessDenied`.
+ *
+ * A store sends 256 requests at once, apart from those of `subscribe` and `consume`. Further calls wait, and throw
+ * `DeadlineExceeded` if their time ends before a first try.
+ */
 export class Store<E extends AnyEvent = AnyEvent> {
   readonly #gateways: Gateways;
   readonly #locks = new StreamLocks();
@@ -64,6 +85,10 @@ export class Store<E extends AnyEvent = AnyEvent> {
 
   /**
    * Executes a command: folds the stream into a state, appends what `decide` returns, and starts over after a conflict.
+   *
+   * Each call reads the whole stream. Once a store's commands on one stream have conflicted, they run one after the
+   * other. At its deadline the call throws `DeadlineExceeded`, where Python raises `Unavailable`. Both say how many
+   * races the command has lost.
    *
    * @throws `WrongExpectedVersion` if more than timers has changed since `expected`.
    * @throws `EventsDeleted` if a part of the stream is gone, unless `partial` or `erased` allows that.
@@ -113,6 +138,10 @@ export class Store<E extends AnyEvent = AnyEvent> {
   /**
    * Works in a consumer group until `signal` aborts. Each event is handled at least once by one of the group's workers,
    * and each stream's events one after the other. It outlasts any outage.
+   *
+   * The worker extends a slow handler's lease until `handlerTimeout`. A handler that blocks the event loop prevents
+   * that, so give it a `lease` that is longer than it runs. If the partition moves or the gateway stops, an event is
+   * still acknowledged if its handler returns within the current lease, and while the gateway accepts answers.
    */
   async consume<Bytes extends boolean = false>(
     group: string,

@@ -46,7 +46,11 @@ class _Stoppable:
 
     @property
     def error(self) -> Exception | None:
-        """The error that keeps it from advancing in this process, or has ended it."""
+        """The error that keeps it from advancing in this process, or has ended it.
+
+        It explains a lag, but is no health check: it can be None for a worker that is stopped, is stuck in a handler,
+        or runs in another process.
+        """
         return self._runner.error
 
     @property
@@ -55,7 +59,10 @@ class _Stoppable:
         return self._is_running and not self._has_ended
 
     def stop(self) -> None:
-        """Make it end after the work in progress. This is safe in any thread, and in a signal handler."""
+        """Make it end after the work in progress. This is safe in any thread, and in a signal handler.
+
+        A `stop` that comes while nothing runs makes the next start end at once, with a warning.
+        """
         self._runner.is_stopping = True
 
     def _start(self) -> None:
@@ -97,7 +104,11 @@ class InThread(_Stoppable):
     """Runs in a thread for the time of a `with` block."""
 
     def run(self) -> None:
-        """Run in this thread until `stop`, or raise a permanent error."""
+        """Run in this thread until `stop`, or raise a permanent error.
+
+        A signal handler's exception also ends the call. Rewind recognises it by the handler's argument `frame`, so do
+        not `del` that argument.
+        """
         run_blocking(self._run())
 
     def __enter__(self) -> Self:

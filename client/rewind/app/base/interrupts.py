@@ -2,6 +2,13 @@
 
 Their class is an ordinary `Exception`. So a clause that blames an exception on an event or a database, or goes on
 without it, first passes an interrupt on.
+
+If a projection's handler or `after_commit` limits its own time with a signal, it must restore `SIG_DFL` before it ends.
+The exception then counts as that function's failure.
+
+pydantic wraps an interrupt in its own error if it lands in a field's serializer, and Python drops one in a finalizer. A
+shell or notebook keeps the last traceback, which in rare cases holds a transaction or a stream's lock until
+`sys.last_traceback` is replaced.
 """
 
 import inspect

@@ -22,7 +22,15 @@ _decode = msgspec.json.Decoder(dict[str, datetime]).decode
 
 @dataclass(frozen=True)
 class Timer:
-    """Among a decision's events, it sets or replaces the stream's timer `name`. `at` needs a time zone."""
+    """Among a decision's events, it sets or replaces the stream's timer `name`. `at` needs a time zone.
+
+    A stream has at most 64 timers. `at` is converted to UTC. If a daily timer's local hour may be skipped when the
+    clocks change, such as 02:30, set the hour again each day with `replace(hour=2, minute=30)`.
+
+    An append that changes timers begins with a `$timers` event, which readers without a type filter see. A timer beyond
+    the context's `max_age` fires only if its stream writes its timers again in time. The worker warns of such a timer,
+    and of one that was lost.
+    """
 
     name: str
     at: datetime
@@ -36,7 +44,10 @@ class Timer:
 
     @staticmethod
     def after(name: str, delay: timedelta) -> "Timer":
-        """Return what sets the timer `name` for `delay` after the decision. Its `at` has no meaning."""
+        """Return what sets the timer `name` for `delay` after the decision. Its `at` has no meaning.
+
+        A timer that repeats in this way drifts, and skips the periods in which no worker ran.
+        """
         if not isinstance(delay, timedelta) or abs(delay) > DELAY_MAX:  # type: ignore[redundant-expr]
             raise InvalidArgument(f"the delay of timer {shown(name)} is not a timedelta of at most 1,000 years")
         return _After(name, EPOCH, delay)
@@ -48,7 +59,10 @@ class Timer:
 
     @staticmethod
     def keep() -> "Timer":
-        """Return what writes the pending timers again, so that a truncation before the decision keeps them."""
+        """Return what writes the pending timers again, so that a truncation before the decision keeps them.
+
+        The timers inherit this command's metadata. Do not set them again from `pending()`, which could fire one twice.
+        """
         return _Keep("*", EPOCH)
 
 

@@ -60,6 +60,8 @@ class Erased:
 
     `current_type` is the name of the class that it would be read as, or `type` if that is unknown. Match on that,
     because it also holds for the events with an older stored name.
+
+    For a function in `old`, the class is known only if the annotated return type names exactly one class.
     """
 
     type: str
@@ -86,6 +88,9 @@ class Tombstone:
 
         Name the field as its class does. Where a function or a validator may have read an erased key, the fields of
         the classes that it gives are covered, except those of other owners.
+
+        So annotate what your functions in `old` and `repair` return, and ask only about personal fields. If an event
+        has several owners, give the reader's codec `personal` too.
         """
         return version in self._versions and (field is None or not self.fields or self._may_change(self.fields, field))
 
@@ -102,6 +107,26 @@ class Codec(Generic[E]):
     It gets the parsed JSON, or else the bytes, and returns an object of the union, or None to skip the event.
 
     Raises `InvalidArgument` for a class that cannot be stored, a name that is used twice, and an unknown field.
+
+    **Fields** of a dataclass or struct can hold None, `bool`, `int`, `float`, `str`, `bytes`, `Decimal`, `UUID`, enums,
+    `datetime`, `date`, `time` and `timedelta`, and lists, tuples, sets, dicts, dataclasses and structs of these. For
+    anything else, such as an IP address, use a pydantic model. If a field's union has several dataclasses, or members
+    with equal fields, make them structs with a `tag`, or models with a `Literal` field.
+
+    **ID types**, your subclasses of `str`, `int` and `UUID`, are stored as their plain values. They are read by calling
+    the class, so its constructor runs like a validator. `OrderId | None` works, but `OrderId | int` does not, and
+    `msgspec.Meta` cannot constrain an ID type. In a pydantic model, the type needs `__get_pydantic_core_schema__`.
+
+    **Tags** are made of texts, integers, UUIDs, enums or dates. They are compared as text, so convert a `datetime` to
+    UTC. An ID type's tag has the plain value, whatever its `__str__` or `__repr__` returns, and a query must spell it
+    so. The tag is made with `str` only in a pydantic model, and for a subclass of `UUID` in a field that is declared as
+    `UUID` or `Any`. So changing that annotation to the subclass can change the tags of new events: keep the annotation,
+    or query both spellings.
+
+    **`omit_unset`** suits events that change only some fields, as a PATCH request does, and applies to all models of
+    the codec. Dataclasses and structs can use `msgspec.UNSET` instead. SQL and other languages do not see an omitted
+    field, and if you change its default, old events get the new default. A field is still stored if it was changed in
+    place, or if its default varies. Pass a union's discriminator explicitly, or the event is refused.
     """
 
     types: tuple[str, ...]
@@ -167,6 +192,15 @@ class Codec(Generic[E]):
         """Return the event for an object.
 
         Raises `InvalidArgument` for a foreign class, and unless the event is read back with its values and classes.
+
+        So `NaN`, and a value of another type than is declared, are refused. These changes of form are accepted:
+
+        - A tuple in a `list` field, a list in a `set` field, and an ID type in place of its plain type or the reverse,
+          come back as the declared type.
+        - A time with a `ZoneInfo` gets a fixed offset. Store the zone's name if you compute local times.
+        - A field that its model excludes gets its default.
+        - In a field of type `Any`, an object becomes a dict, and a tuple or set a list. A dict's key, a `Decimal`, a
+          `UUID` and a time become text. `bytes` become base64, or UTF-8 in a model.
         """
         return self._encode(value, id, metadata)[0]
 
@@ -202,7 +236,20 @@ class Codec(Generic[E]):
         return NewEvent(name, data, event_id, metadata, tags=self._tagger.tags_of(name, value, copy)), copy
 
     def decode(self, event: Event) -> E | Erased | Tombstone | None:
-        """Return the object in an event, or None for one to skip and for `$timers`. Raises `UndecodableEvent`."""
+        """Return the object in an event, or None for one to skip and for `$timers`. Raises `UndecodableEvent`.
+
+        An erased event gives `Erased`, and the record of a deletion a `Tombstone`. A skipped event reaches neither
+        `evolve`, handlers nor `after_commit`.
+
+        Functions in `old` and `repair` may run more than once. `repair` applies neither to new events nor to unknown
+        types, and the fields of its result are not checked. If it raises, the event fails as before. The logger
+        `rewind.app` notes the first repair of each stored name at INFO.
+
+        That logger also warns once for each class whose validator or `__post_init__` changes a stored value, whose
+        added field has a varying default, or which refuses a past time, as `FutureDatetime` does. To find out, the
+        codec encodes each event again, so classes without such code are read faster. It cannot see a default that is
+        computed at import, or a validator that asks a database or compares plain numbers with the clock.
+        """
         name = event.type
         if (decoder := self._decoders.get(name)) is None:
             if name in self.skipped_types:
@@ -281,6 +328,16 @@ class Codec(Generic[E]):
 
         `events`: a blocking reader, such as `store.read_all(prefix="order-")`. `ignore`: the keys that are unread on
         purpose, each after its stored name, as in "Paid.terminal".
+
+        An unread key belongs to a field that was renamed or removed. To find one, the check removes and changes each
+        key, so validators get other data than is stored. It runs neither `evolve` nor handlers, and has these limits:
+
+        - It misses a renamed field of a model with `extra="allow"`, and a changed order in an `array_like` struct.
+        - Of a type's events with the same keys, it searches only the first for unread keys. If your code reads a key
+          only for certain values, give that key in `ignore`.
+        - It prints `*` for a dictionary's keys. If the dictionary has since become a class, it prints the keys, which
+          may be personal.
+        - For a function in `old`, it reports only the top-level keys. Of one object it examines 1,000 keys.
         """
         if isinstance(ignore, str) or not all(hasattr(each, "__iter__") for each in (events, ignore)):
             raise InvalidArgument('give check(store.read_all(), ignore=["Paid.terminal"]), with a blocking store')

@@ -35,6 +35,18 @@ class Commands(Generic[S, E]):
     `initial()` returns the state of an empty stream, and `evolve(state, event)` the state after an event. `partial`:
     accept a stream whose beginning is deleted. `cache_bytes`: the memory for states of recently used streams.
     `propagate`: the keys of metadata that the events of timers and reactors inherit from their causes.
+
+    `evolve` must return the state, also if it has changed it in place. It gets neither time nor metadata: new events
+    are folded before they have a time, an import changes the times, and an erasure removes the metadata. It never gets
+    a tombstone, and gets `Erased` only if that class is in the codec.
+
+    Give the same `propagate` in each process that sets timers, fires them or runs a reactor. List no personal data
+    there, because an erasure does not reach the copies, such as those in `$timers` events.
+
+    The cache drops a state at the first command after five minutes without use, and the least recently used states when
+    it is full, by default at 32 MiB. A stream's entry also holds its command IDs, in 25 bytes each, so 1.3 million fit.
+    One entry that exceeds the whole cache is kept in addition. States are pickled, so each caller gets a copy: compare
+    them with `==`. States that cannot be pickled, and those of queries, are not cached.
     """
 
     def __init__(
@@ -69,6 +81,11 @@ class Commands(Generic[S, E]):
 
         Raises `InvalidArgument` for a version that the stream has not reached, and `UndecodableEvent` and
         `EventsDeleted` as `execute` does. If no event up to that point is left, even `partial` does not help.
+
+        Each call for a past state reads the whole stream. A time before the first event gives the initial state, and a
+        future time the current state. For imported events, the time of the import counts.
+
+        `load` always finishes its fold, and does not wait for a command whose append is stuck, as on a full disk.
         """
         return run_blocking(self._executor.load(stream, version, until, timeout))
 
@@ -91,6 +108,21 @@ class Commands(Generic[S, E]):
         Raises `WrongExpectedVersion` if more than timers has changed since `expected`, `Unavailable` at the deadline,
         `UndecodableEvent`, `EventsDeleted`, and the errors of a store's `read` and `append`. After `OutcomeUnknown`,
         repeat the call with the same `id`. Without one, a repetition may write the events twice.
+
+        If the stream was used within the last second, a command costs one append. Otherwise, and with `expected`, it
+        first reads the new events with `consistency="leader"`. A decision without events is confirmed by a linearizable
+        read, so results, refusals and no-ops are all linearizable. Between processes, the winner of a conflict goes on
+        from its cache, while the loser must read and decide again.
+
+        With `expected`, a changed stream raises before `decide` is called, and nothing is retried. The `id` is looked
+        up first, so a repeated request has no conflict with itself. Erasures and deletions count as changes, but a form
+        that edits only timers is unguarded. Take the version from an outcome, from `load`, or from a projection that
+        stores the version of every event and skips no type. Otherwise a stream that ends with a skipped event conflicts
+        forever.
+
+        `timeout` includes the wait for this process's earlier commands on the stream. It can be about a second late,
+        and never interrupts your functions. If it ends during a fold, a retry continues from the cached partial state.
+        The fold of a state that cannot be cached runs to its end.
         """
         command = self._executor.execute([stream], on_state(decide), id, metadata, timeout, expected=expected)
         return run_blocking(_with_advice(command, id))[0]
@@ -128,6 +160,9 @@ class Commands(Generic[S, E]):
         `prefix` is that of a `Condition`, and the scope of `id`. The query sees only the remaining events, with their
         stored types and tags. Raises `InvalidArgument` if it names a class's type but not its old names, or if the
         decision has a timer. The rest is as in `execute`.
+
+        `id` is stored as a tag of the events. The command also decides again if a stream that it has read is erased,
+        truncated or deleted. After a timeout the fold starts over, so give a long query more time.
         """
         command = QueryCommand(self._executor, query, stream, prefix, id, metadata, timeout)
         return run_blocking(_with_advice(command.run(decide), id))
@@ -143,6 +178,37 @@ class Commands(Generic[S, E]):
         Before it writes, it raises `InvalidArgument` if a field may belong to another person or its path leads nowhere,
         and `UndecodableEvent` if an event cannot be read, with or without its fields, or would still be read with one
         of them. It is not atomic: after any other error, repeat the call.
+
+        When it returns, no reader of this codec gets a declared field from the person's events.
+
+        **Fields.** Name them by their attributes; the codec finds their aliases. Two fields of one event can have
+        different owners. A path does not reach each value of a dictionary, so name the key, as in
+        `contacts.home.email`, or the whole field. If a validator or `repair` moves a key into a personal field, list
+        that key under the stored name. Such a key also counts as the attribute of that name, so if a function in `old`
+        fills that attribute with something else, give its class an entry, which may be `{}`. One event can lose at most
+        64 keys and tags.
+
+        **Owners.** An event belongs to the person in its owner's field, which may hold a collection of IDs. If the
+        codec skips an event, its JSON decides, or else its tags. If the class lacks the owner, the stream's earlier and
+        later events decide. An owner in their JSON counts even if no class reads it, but one in the event's own JSON
+        does not overrule them. A type whose class has neither an owner nor personal fields is not searched.
+
+        Spell an ID as its tag does; another spelling of a `UUID` or an `int` is refused. If another program has stored
+        another spelling, and no class reads that event, give both in one call.
+
+        The call refuses a field whose owner is uncertain:
+
+        - The collection, or else the stream, names several persons, or an event that named somebody is erased.
+        - The stream's first events are gone, and only a later event names the person.
+        - The event was stored without an owner that its class now has. A default names nobody.
+        - Only a tag names the person.
+        - One key holds the fields of two persons, which raises `UndecodableEvent`.
+
+        **Placeholders.** Your code may put a text such as "(unknown)" into an erased field. To tell that from a stored
+        value, the call changes each remaining value and reads the event again. It refuses the event if the placeholder
+        depends on any value but the owner, or if there are over 1,024 values. It may miss a key whose few allowed codes
+        you translate to other texts, so list that key. If `repair` skipped an event because of a personal field,
+        readers get that event again after the erasure.
         """
         codec = self._executor.model.codec._view()  # noqa: SLF001 - of this package
         return run_blocking(forget(self._executor.runtime, codec, persons, prefix, skip, dry_run=dry_run))

@@ -32,7 +32,30 @@ class Projection(InThread, Generic[T, E]):
     `after_commit(events)` gets the events that `apply` got, once they are committed: at most once, in the process that
     has committed them. Its failure is logged, and neither undoes nor repeats the batch.
 
-    A failed event is never skipped. That and errors of the database are logged, kept in `error`, and retried.
+    A failed event is never skipped, so old code cannot skip a new type during a deployment. Such failures and errors of
+    the database are logged, kept in `error`, and retried.
+
+    **Transactions.** With SQLAlchemy, on SQLite or PostgreSQL, `tx` is a `Connection` or a `Session`. To undo one
+    statement, use a savepoint. An append is divided only if one of its events fails, or if it has more than `batch`
+    events in a single stream. If `begin` always returns the same connection, as with `StaticPool`, projections take
+    turns on it. Your own transactions do not, so use that connection only while no batch is running.
+
+    In psycopg's pipeline mode, a failure is still reported at its event. But a handler gets no `rowcount`, and can
+    catch a statement's error only around a savepoint. Waiting over two seconds for the checkpoint's lock then counts as
+    an error of the database.
+
+    **The checkpoint** is a row of `rewind_checkpoints`. PostgreSQL uses the first such table in the `search_path`, so
+    give projections in different schemas different names. A lost checkpoint usually causes an error or a warning, but
+    if only one row is missing, a starting process applies all events again, and logs that at INFO. If the whole table
+    was lost, rebuild all projections in that database.
+
+    Processes take turns with a lock on the checkpoint, so one that stands still in its transaction holds up the others.
+    After ten seconds all say so in `error`, and the others log it and keep trying. On PostgreSQL, set
+    `idle_in_transaction_session_timeout` to end such a transaction.
+
+    **`after_commit`** delays the next batch, but `wait_for` may return before it. With several processes, let it clear
+    a shared cache or notify them all. After a rebuild, or under a new name, it gets all events again. If you call
+    `catch_up` inside your own transaction, `after_commit` runs before that commits, except with Django.
     """
 
     _runner: ProjectionWorker
@@ -56,7 +79,11 @@ class Projection(InThread, Generic[T, E]):
         super().__init__(ProjectionWorker(Blocking(store), name, codec, begin, apply, options))
 
     def catch_up(self) -> None:
-        """Apply all events that exist now, and return. It retries nothing, but raises `ProjectionFailed`."""
+        """Apply all events that exist now, and return. It retries nothing, but raises `ProjectionFailed`.
+
+        An interrupted call rolls its batch back, except in a `Memory`, which you must then rebuild. Tests should call
+        `settle` instead.
+        """
         run_blocking(self._runner.catch_up())
 
     def wait_for(self, token: str | None, *, timeout: float = 10.0) -> None:
@@ -64,6 +91,10 @@ class Projection(InThread, Generic[T, E]):
 
         Raises `DeadlineExceeded`, with `error` as its cause, or the permanent error that has ended the projection.
         Concurrent calls share their reads of the database.
+
+        It also takes a subscription's `checkpoint`, so a live view can wait for each change and then query. Like `lag`,
+        it takes a connection from `begin`, possibly in another thread, and ends within half a second after `timeout`
+        even if the database hangs.
         """
         run_blocking(self._runner.wait_for(token, timeout))
 
@@ -79,12 +110,20 @@ class Projection(InThread, Generic[T, E]):
         """Call `clear(tx)` and reset the checkpoint, atomically. Runners start over within about a second.
 
         A `Memory` needs no `clear`, because it gets a new model.
+
+        You must rebuild after changing `prefix` or `ordered`, after changing the codec's types under `skip_unknown`,
+        and if the read model came from another cluster or context. A rebuild starts at the oldest event that is left,
+        and cannot be undone. Meanwhile `wait_for` returns as soon as its token's partition is done, although other rows
+        are still missing.
         """
         run_blocking(self._runner.rebuild(clear))
 
 
 class AsyncProjection(InTask, Generic[T, E]):
-    """`Projection` for asyncio. Its functions, also `clear`, may be asynchronous. `async with` runs it in a task."""
+    """`Projection` for asyncio. Its functions, also `clear`, may be asynchronous. `async with` runs it in a task.
+
+    It takes the asyncio versions of psycopg and SQLAlchemy, and asyncpg only through SQLAlchemy.
+    """
 
     _runner: ProjectionWorker
 

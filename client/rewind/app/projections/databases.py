@@ -37,6 +37,8 @@ def sqlite(
 
     Each `with begin() as tx:` has a connection of its own, so any thread, task or forked process can use it. Deleted
     rows are overwritten in the file. `foreign_keys`: enforce them; a pragma in `schema` cannot do that.
+
+    After a tombstone, a projection also empties the write-ahead log, as soon as no reader needs it.
     """
     return SqliteFile(path, schema, foreign_keys=check_flag("foreign_keys", foreign_keys))
 

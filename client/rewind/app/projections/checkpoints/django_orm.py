@@ -18,6 +18,23 @@ def django_atomic(using: str = "default") -> Callable[[], AbstractContextManager
     """Return a `begin` for Django's database `using`, which is PostgreSQL or SQLite. It needs a blocking `Projection`.
 
     The ORM's writes to that database share one `transaction.atomic` with the checkpoint. `tx` is Django's connection.
+
+    After an `IntegrityError`, Django rolls the whole transaction back even if you catch the error. So put a statement
+    that may fail into its own `with transaction.atomic():`.
+
+    **Inside `atomic`**, as with `ATOMIC_REQUESTS`, a view sees the projection's new commits only under PostgreSQL's
+    `READ COMMITTED`. Otherwise call `wait_for` from `on_commit`, or mark the view with `non_atomic_requests`.
+    `wait_for` and `lag` use the caller's transaction, so they wait for as long as its connection hangs, whatever their
+    `timeout`. After `catch_up`, `after_commit` runs when the caller's block commits.
+
+    **Connections.** Rewind's threads close those that they open, so reactors and timers may use the ORM. A projection
+    replaces a broken connection, and holds one of Django's `"pool"` while it runs. `lag` and `wait_for` read on the
+    caller's pooled connection, which the caller loses if the database hangs.
+
+    **Tests.** In a `TestCase`, call `settle`, because a projection's thread would not see the test's transaction, and
+    use `captureOnCommitCallbacks` for `after_commit`. A view that calls `wait_for` needs a `TransactionTestCase`, which
+    leaves the checkpoint behind: `rebuild` in `setUp`, and make the request inside `with projection:`. With SQLite,
+    name a file in the database's `TEST` settings, because threads do not wait for each other's locks in memory.
     """
     return DjangoDatabase(using)
 

@@ -1,11 +1,11 @@
 """The snapshot recipe and the example programs, on streams with tombstones and erased events."""
 
-import re
 import runpy
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from manual import block
 
 import rewind
 from rewind import NewEvent
@@ -27,9 +27,7 @@ def example(name):
 
 def test_the_snapshot_recipe_survives_each_deletion_of_snapshots(store):
     names = {"store": store, "NewEvent": NewEvent}
-    page = (CLIENT.parent / "docs/develop/long-streams.md").read_text("utf-8")
-    recipe = re.search(r"# Snapshots.*?```python(.*?)```", page, re.DOTALL)
-    exec(recipe[1], names)  # noqa: S102 - our own guide
+    exec(block("long-streams-snapshots"), names)  # noqa: S102 - our own guide
     for _ in range(2):
         store.append("cart", [NewEvent("ItemAdded", b"")] * 100)
         names["load"]("cart")

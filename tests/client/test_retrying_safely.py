@@ -1,29 +1,25 @@
-"""The manual's page on retries: each row of its table does what its cells say, and its examples write once.
+"""Each way to repeat a write does what the manual and the docstrings say, and the manual's examples write once.
 
-The row for TypeScript is tested in `client/typescript/test/`.
+TypeScript's way is tested in `client/typescript/test/`.
 """
 
 import pickle
-import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from unittest.mock import Mock, call
 from uuid import UUID, uuid4, uuid5
 
 import pytest
+from manual import block, block_names
 
 import rewind
 from rewind import ANY, NO_STREAM, Condition, Match, NewEvent, OutcomeUnknown
 from rewind.app import Codec, Commands, Erased, Reactor
 from rewind_node.testing import MemoryCluster
 
-PAGE = (Path(__file__).parents[2] / "docs/develop/idempotency.md").read_text("utf-8")
-EXAMPLES = dict(re.findall(r'```python title="(\w+)"\n(.*?)```', PAGE, re.DOTALL))
-ROWS = [line.strip("| ").split(" | ") for line in PAGE.splitlines() if line.startswith("| ")][1:]
 ID = UUID(int=7)
 SHORT_S, WAIT_S = 0.3, 30
 
@@ -89,15 +85,17 @@ def with_same_objects(store, event=NewEvent("Paid", b""), **timeout):  # noqa: B
     return store.append("order", event, **timeout).version
 
 
-WRITES = {
-    "`id=`": with_command_id,
-    "`marks=`": with_mark,
-    "`expected`": with_expected,
-    "`idempotent=True`": with_idempotent,
-    "condition on its own tag": with_condition,
-    "the same event objects": with_same_objects,
+# The repetition's version or error, and how many payments the stream then has.
+FIRST_RESULT, WRITTEN_AGAIN = (1, 1), (3, 1)
+AFTER_DELETION = {
+    with_command_id: WRITTEN_AGAIN,
+    with_mark: (rewind.StaleMark, 0),
+    with_expected: (rewind.EventsDeleted, 0),
+    with_idempotent: WRITTEN_AGAIN,
+    with_condition: WRITTEN_AGAIN,
+    with_same_objects: (rewind.EventsDeleted, 0),
 }
-each_write = pytest.mark.parametrize("way", WRITES, ids=[write.__name__ for write in WRITES.values()])
+each_write = pytest.mark.parametrize("way", AFTER_DELETION)
 each_deletion = pytest.mark.parametrize(
     "delete",
     [
@@ -105,21 +103,6 @@ each_deletion = pytest.mark.parametrize(
         pytest.param(lambda store: store.delete_stream("order", ANY, force=True), id="deleted", marks=pytest.mark.slow),
     ],
 )
-# The meaning of the table's cells: the repetition's version or error, and how many payments the stream then has.
-CELLS = {
-    "the first outcome": (1, 1),
-    "the first result": (1, 1),
-    "`StaleMark`, or the first result": (rewind.StaleMark, 1),
-    "it is still refused": (rewind.StaleMark, 0),
-    "`EventsDeleted`": (rewind.EventsDeleted, 0),
-    "**it runs again**": (3, 1),
-    "**it is written again**": (3, 1),
-}
-
-
-def row_of(way):
-    [row] = [row for row in ROWS if way in row[1]]
-    return row
 
 
 def unknown_outcome(cluster, write, *, written=True):
@@ -129,9 +112,9 @@ def unknown_outcome(cluster, write, *, written=True):
 
 
 def repeat(way, store, connect):
-    store = connect() if row_of(way)[2] == "any process" else store
+    store = store if way is with_same_objects else connect()
     try:
-        result = WRITES[way](store)
+        result = way(store)
     except rewind.RewindError as error:
         result = type(error)
     return result, payments(store)
@@ -144,38 +127,37 @@ def until(condition):
         time.sleep(0.02)
 
 
-def test_no_row_of_the_table_is_without_a_test():
-    assert sorted(map(row_of, [*WRITES, "reactor", "`id:`"])) == sorted(ROWS)
-    assert row_of("`id:`")[2:] == row_of("`id=`")[2:]
+def test_no_way_that_the_manual_shows_is_without_a_test():
+    assert set(block_names("retrying-")) == {f"retrying-{way}" for way in ("command", "request", "consumer", "marks")}
 
 
 @each_write
-def test_a_repetition_gets_what_its_row_says(cluster, connect, way):
+def test_a_repetition_writes_nothing_more(cluster, connect, way):
     store = connect()
-    unknown_outcome(cluster, partial(WRITES[way], store))
+    unknown_outcome(cluster, partial(way, store))
     until(lambda: payments(store))
 
-    assert repeat(way, store, connect) == CELLS[row_of(way)[3]]
+    assert repeat(way, store, connect) == ((rewind.StaleMark, 1) if way is with_mark else FIRST_RESULT)
 
 
 @pytest.mark.slow
 @each_write
 def test_a_repetition_writes_what_the_first_attempt_did_not(cluster, connect, way):
     store = connect()
-    unknown_outcome(cluster, partial(WRITES[way], store), written=False)
+    unknown_outcome(cluster, partial(way, store), written=False)
 
     assert repeat(way, store, connect) == (1, 1)
 
 
 @each_write
 @each_deletion
-def test_a_repetition_after_a_deletion_gets_what_its_row_says(cluster, connect, way, delete):
+def test_a_repetition_after_a_deletion_is_refused_or_written_again(cluster, connect, way, delete):
     store = connect()
-    unknown_outcome(cluster, partial(WRITES[way], store))
+    unknown_outcome(cluster, partial(way, store))
     until(lambda: payments(store))
     delete(connect())
 
-    assert repeat(way, store, connect) == CELLS[row_of(way)[4]]
+    assert repeat(way, store, connect) == AFTER_DELETION[way]
 
 
 @pytest.mark.slow
@@ -192,7 +174,7 @@ def test_a_reactor_acts_once_on_an_event_that_comes_again_until_its_effect_is_de
 
     assert [deliver(), deliver()] == [(1, 1), (1, 1)]
     delete(connect())
-    assert deliver() == CELLS[row_of("reactor")[4]]
+    assert deliver() == WRITTEN_AGAIN
 
 
 def test_a_command_with_an_expected_version_does_not_store_erased_data_again(connect):
@@ -253,18 +235,19 @@ def test_an_error_that_was_made_or_pickled_without_marks_has_none():
         assert (str(error), error.parts, error.marks) == ("lost", [], {})
 
 
-def run(title, **names):
+def run(way, **names):
     names |= {"rewind": rewind, "NewEvent": NewEvent, "uuid5": uuid5, "NAMESPACE_URL": ID}
-    exec(EXAMPLES[title], names)  # noqa: S102 - our own guide
+    exec(block(f"retrying-{way}"), names)  # noqa: S102 - our own guide
     return names
 
 
-def test_the_examples_of_the_rule_and_of_a_command_write_once(connect):
+def test_an_identified_append_and_the_example_of_a_command_write_once(connect):
     store = connect()
 
-    run("rule", store=store)
+    first, second = (store.append("order-1", NewEvent("OrderPlaced", b"{}", ID), NO_STREAM) for _ in range(2))
     pay_order = run("command", orders=commands(store), pay=lambda *_: [Paid()])["pay_order"]
 
+    assert first == second
     assert [store.version("order-1"), pay_order("order", "key", 5), pay_order("order", "key", 5)] == [1, 1, 1]
 
 

@@ -1,13 +1,12 @@
 """`MemoryCluster` as an application's tests use it: with the real client, and each failure that it offers."""
 
 import asyncio
-import re
 import threading
 from collections.abc import Iterator
-from pathlib import Path
 
 import psutil
 import pytest
+from manual import block
 
 import rewind
 from rewind import ANY, NO_STREAM, NewEvent
@@ -32,8 +31,7 @@ def store(memory: MemoryCluster) -> Iterator[rewind.Store]:
 
 
 def test_the_fixture_of_the_manual_gives_each_test_an_empty_store() -> None:
-    manual = (Path(__file__).parents[2] / "docs/develop/testing.md").read_text("utf-8")
-    (source,) = re.findall(r"```python\n([^`]*@pytest.fixture[^`]*)```", manual)
+    source = block("testing-fixture")
     names = {}
     exec(source.replace("@pytest.fixture", ""), names)  # noqa: S102 - our own text
 

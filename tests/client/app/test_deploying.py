@@ -1,8 +1,8 @@
 """Applications under uvicorn and under load: the manual's rolling deployment, and shutdowns by SIGTERM."""
 
 import asyncio
-import re
 import runpy
+import shutil
 import sqlite3
 import sys
 import threading
@@ -19,6 +19,7 @@ import pytest
 from app_examples.domain import CODEC, LOG, logged, record, until
 from app_examples.uvicorn_server import Server
 from long_runs import scaled
+from manual import block
 
 import rewind
 from rewind.app import Projection, sqlite
@@ -26,6 +27,7 @@ from rewind.app import Projection, sqlite
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[3]
+EXAMPLE = ROOT / "client/examples/deployment"
 ORDERS = 7
 REQUESTS_PER_STEP = 5
 
@@ -55,12 +57,11 @@ def under_load(request, callers=2):
 
 
 def write_versions(folder):
-    """Write the two versions of the page's example, and return their folders."""
-    blocks = re.findall(r'title="(.*?)"\n(.*?)```', (ROOT / "docs/develop/deploying.md").read_text("utf-8"), re.DOTALL)
-    for version, domain in (("first", "domain.py"), ("next", "next/domain.py")):
+    """Write the two versions of the example, and return their folders."""
+    for version, domain in (("first", "domain.py"), ("next", "next_domain.py")):
         (folder / version).mkdir()
-        (folder / version / "domain.py").write_text(dict(blocks)[domain], "utf-8")
-        (folder / version / "service.py").write_text("".join(code for name, code in blocks if name == "service.py"))
+        shutil.copy(EXAMPLE / domain, folder / version / "domain.py")
+        shutil.copy(EXAMPLE / "service.py", folder / version)
     return folder / "first", folder / "next"
 
 
@@ -81,6 +82,11 @@ def build_from_nothing(source, url):
 def totals(folder):
     with closing(sqlite3.connect(folder / "shop.db")) as database:
         return dict(database.execute("SELECT * FROM totals_2"))
+
+
+@pytest.mark.parametrize("name", ["deploying-lifespan", "deploying-errors"])
+def test_the_manual_quotes_the_example(name):
+    assert block(name) in (EXAMPLE / "service.py").read_text("utf-8")
 
 
 @pytest.mark.timeout(600)  # It starts six servers, which takes long on a busy machine.

@@ -2,8 +2,8 @@
 
 import inspect
 import os
-import re
 import runpy
+import shutil
 import signal
 import subprocess
 import sys
@@ -19,33 +19,45 @@ from zoneinfo import ZoneInfo
 import psycopg
 import pytest
 from app_examples.domain import until
+from manual import block
 
 from rewind import NewEvent, app
 
 ROOT = Path(__file__).parents[3]
+EXAMPLES = ROOT / "client/examples"
 
 
 @pytest.mark.slow
-def test_the_examples_of_the_pages_run(url, tmp_path, monkeypatch):
-    names = ("commands", "long-streams", "projections", "timers")
-    pages = [(ROOT / f"docs/develop/{name}.md").read_text("utf-8") for name in names]
-    blocks = re.findall(r"```python.*?\n(.*?)```", "".join(pages), re.DOTALL)
-    deleted = (ROOT / "docs/reference/deleted-events.md").read_text("utf-8")
-    blocks.append(re.search(r'title="projection"\n(.*?)```', deleted, re.DOTALL)[1])
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("REWIND_SERVERS", url)
-    Path("pages.py").write_text("".join(blocks), "utf-8")
+def test_the_examples_of_the_pages_run(folder):
+    names = """
+        commands-order commands-repeat commands-expected commands-past tags-command long-streams-truncate
+        projections-view projections-rebuild projections-health timers-reservation deletion-projection
+    """
 
-    with runpy.run_path("pages.py")["store"] as store:
-        assert len(list(store.streams())) == 10
+    with run_blocks(names, folder)["store"] as store:
+        assert len(list(store.streams())) == 6
 
 
-def run_blocks(names, titles, folder, **given):
-    """Run some titled blocks of some pages as one program, and return its variables."""
-    text = "".join((ROOT / f"docs/develop/{name}.md").read_text("utf-8") for name in names.split())
-    blocks = dict(re.findall(r'```py(?:thon)? title="(.*?)"\n(.*?)```', text, re.DOTALL))
-    (folder / "page.py").write_text("".join(blocks[title] for title in titles.split()), "utf-8")
+def test_the_projection_of_orders_reports_a_committed_change(folder):
+    page, changed = SimpleNamespace(**run_blocks("commands-order projections-view", folder)), []
+
+    with page.store as store:
+        page.orders.execute("order-2", lambda _: [page.Placed("Bob")])
+        app.Projection(
+            store, "orders", page.codec, page.database, page.show, prefix="order-", after_commit=changed.extend
+        ).catch_up()
+
+    assert [event.stream for event in changed] == ["order-2"]
+
+
+def run_blocks(names, folder, **given):
+    """Run some blocks of the manual as one program, and return its variables."""
+    (folder / "page.py").write_text(block(*names.split()), "utf-8")
     return runpy.run_path(str(folder / "page.py"), given)
+
+
+def example(name):
+    return SimpleNamespace(**runpy.run_path(str(EXAMPLES / name)))
 
 
 @pytest.fixture
@@ -70,16 +82,14 @@ def holding(folder, server):
         with database() as tx:
             return (cursor := tx.execute(statement)).description and cursor.fetchall()
 
-    database, view = partial(psycopg.connect, server), SimpleNamespace()
-    titles = "order hold rebuild-stream"
-    page = SimpleNamespace(
-        **run_blocks("commands projections", titles, folder, show=show, database=database, view=view)
-    )
+    database, recipe = partial(psycopg.connect, server), example("held_streams.py")
+    page = SimpleNamespace(**run_blocks("commands-order", folder), database=database, query=query)
+    page.held = recipe.HeldStreams(page.store, page.codec, show)
     query("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
     query("CREATE TABLE orders (id text PRIMARY KEY, buyer text, cents int); CREATE INDEX ON orders (buyer)")
-    query(page.SCHEMA)
-    page.view = app.Projection(page.store, "rentals", page.codec, database, page.show_or_hold, prefix="rental-")
-    view.wait_for, page.query = partial(page.view.wait_for, timeout=60), query
+    query(recipe.SCHEMA)
+    page.view = app.Projection(page.store, "rentals", page.codec, database, page.held.show_or_hold, prefix="rental-")
+    page.rebuild_stream = partial(page.held.rebuild_stream, orders=page.orders, view=page.view, database=database)
     with page.store:
         page.orders.execute("rental-1", lambda _: [page.Placed("Ada"), page.Paid(2**40), page.Paid(5)])
         page.orders.execute("rental-2", lambda _: [page.Placed("Bob"), page.Paid(7)])
@@ -94,7 +104,7 @@ def test_a_pipelined_projection_blames_a_failure_on_its_event(folder, server, re
         tx.execute("INSERT INTO paid VALUES (%s)", [value.cents])
 
     pool = SimpleNamespace(connection=partial(psycopg.connect, server))
-    page = SimpleNamespace(**run_blocks("commands projections", "order pipelined", folder, pool=pool))
+    page = SimpleNamespace(**run_blocks("commands-order projections-pipelined", folder, pool=pool))
     with page.store, psycopg.connect(server, autocommit=True) as admin:
         admin.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
         admin.execute(f"CREATE TABLE paid (cents int CONSTRAINT refusal CHECK (cents <> {refused}))")
@@ -114,7 +124,7 @@ def test_a_pipelined_projection_blames_a_failure_on_its_event(folder, server, re
 
 def release(page, stream):
     with page.database() as tx:
-        page.release(tx, stream)
+        page.held.release(tx, stream)
 
 
 @pytest.mark.slow
@@ -171,8 +181,16 @@ def test_one_streams_rows_are_rebuilt_while_it_gets_events(holding):
     assert holding.query("SELECT cents FROM orders ORDER BY id") == [(-1,), (207,)]
 
 
+def test_the_unpaid_reservation_is_cancelled(store, folder):
+    page = run_blocks("timers-reservation", folder, store=store)
+
+    app.settle(page["timers"], now=page["rooms"].now() + timedelta(minutes=16))
+
+    assert [page["rooms"].load(room).state for room in ("room-1", "room-2")] == ["cancelled", "paid"]
+
+
 def test_the_daily_timer_keeps_its_local_hour(store, folder):
-    page, berlin = run_blocks("timers", "reservation daily", folder, store=store), ZoneInfo("Europe/Berlin")
+    page, berlin = run_blocks("timers-reservation timers-daily", folder, store=store), ZoneInfo("Europe/Berlin")
     first, timers = (
         datetime(2040, 3, 23, 9, tzinfo=berlin),
         app.Timers(page["rooms"], {"d": page["remind"]}, prefix="p"),
@@ -185,8 +203,7 @@ def test_the_daily_timer_keeps_its_local_hour(store, folder):
 
 
 def test_a_corrected_fold_ignores_the_old_snapshots(store):
-    page = (ROOT / "docs/develop/long-streams.md").read_text("utf-8")
-    recipe = re.search(r"```python\n(REVISION.*?)```", page, re.DOTALL)[1]
+    recipe = block("long-streams-snapshots")
     corrected = recipe.replace("REVISION = 1", "REVISION = 2").replace('"ItemAdded"', '"ItemAdded" and not event.data')
     store.append("cart", [NewEvent("ItemAdded", b"")] * 70 + [NewEvent("ItemAdded", b"gift")] * 30)
 
@@ -199,27 +216,27 @@ def test_a_corrected_fold_ignores_the_old_snapshots(store):
 
 
 def test_the_check_before_a_deployment_fails_for_a_bad_event_and_for_none(store, folder, monkeypatch):
-    monkeypatch.setitem(sys.modules, "domain", SimpleNamespace(**run_blocks("deploying", "domain.py", folder)))
+    monkeypatch.setitem(sys.modules, "domain", example("deployment/domain.py"))
     codes = []
 
     for data in (None, b'{"cents":1}', b'{"cents":9.5}'):
         if data:
             store.append("order-1", NewEvent("Paid", data))
         with pytest.raises(SystemExit) as ended:
-            run_blocks("deploying", "check.py", folder)
+            run_blocks("deploying-check", folder)
         codes.append(ended.value.code)
 
     assert codes == [1, 0, 1]
 
 
 def test_the_check_before_a_deployment_fails_if_a_repair_skips_more_than_is_known(store, folder, monkeypatch):
-    paid = run_blocks("deploying", "domain.py", folder)["Paid"]
+    paid = example("deployment/domain.py").Paid
     codec = app.Codec(paid, repair={paid: lambda _: None})
     monkeypatch.setitem(sys.modules, "domain", SimpleNamespace(ORDER_CODEC=codec))
     store.append("order-1", NewEvent("Paid", b"{}"))
 
     with pytest.raises(SystemExit, match="1"):
-        run_blocks("deploying", "check.py", folder)
+        run_blocks("deploying-check", folder)
     with pytest.raises(SystemExit, match="0"):
         exec((folder / "page.py").read_text().replace("EVENTS = 0", "EVENTS = 1"), {})  # noqa: S102
 
@@ -240,7 +257,7 @@ def test_the_example_of_effects_mails_only_for_a_new_order_after_a_pause_and_end
     try:
         with ThreadPoolExecutor(1) as thread:
             thread.submit(order)
-            run_blocks("reactors effects", "reserve confirm", folder, store=store, mail_service=service)
+            run_blocks("reactors-reserve effects-confirm", folder, store=store, mail_service=service)
     finally:
         signal.signal(signal.SIGTERM, former)
 
@@ -249,28 +266,36 @@ def test_the_example_of_effects_mails_only_for_a_new_order_after_a_pause_and_end
 
 
 def test_the_example_of_settle_passes(store, folder):
-    run_blocks("testing", "test_rooms.py", folder)["test_an_unpaid_room_expires"](store)
+    run_blocks("testing-settle", folder)["test_an_unpaid_room_expires"](store)
 
 
-def test_the_examples_of_reactors_run(store, tmp_path, monkeypatch):
-    blocks = re.findall(r"```python.*?\n(.*?)```", (ROOT / "docs/develop/reactors.md").read_text("utf-8"), re.DOTALL)
-    monkeypatch.chdir(tmp_path)
-    Path("page.py").write_text("".join(blocks), "utf-8")
+def test_the_examples_of_reactors_run(store, folder):
+    page = run_blocks(
+        "reactors-reserve reactors-loop", folder, store=store, CartOrdered=SimpleNamespace, reserve_many=dict
+    )
 
-    page = runpy.run_path("page.py", {"store": store, "CartOrdered": SimpleNamespace, "reserve_many": dict})
-
-    assert [event.type for event in store.read("payment-order-1")] == ["Charged"]
     cart = SimpleNamespace(lines=[SimpleNamespace(item="pen", count=count) for count in (5, 1)])
     assert page["react_to_lines"](cart, None)["stock-pen"]() == {"count": 6}
     assert page["react_to_lines"](app.Tombstone("$erased", {1}), None) == {}
-    assert page["inform"](page["Charged"](), SimpleNamespace(stream="battery-1")) == {}
-    assert page["finish"]("GaveUp") == [page["RefundRequested"]()]
+
+
+@pytest.mark.usefixtures("folder")
+def test_the_process_manager_charges_for_a_reserved_order(store, capsys):
+    process = example("process_manager.py")
+
+    process.main()
+
+    assert capsys.readouterr().out == "$timers ChargeRequested $timers\n"
+    assert [event.type for event in store.read("payment-order-1")] == ["Charged"]
+    assert process.inform(process.Charged(), SimpleNamespace(stream="battery-1")) == {}
+    assert process.finish("GaveUp") == [process.RefundRequested()]
 
 
 @pytest.mark.slow
 def test_the_django_test_of_the_manual_passes(tmp_path):
-    page = (ROOT / "docs/develop/django.md").read_text("utf-8")
-    files = dict(re.findall(r'title="shop/(.*?)"\n(.*?)```', page, re.DOTALL)) | {
+    files = {
+        "views.py": block("django-views"),
+        "tests.py": block("django-tests"),
         "__init__.py": "",
         "models.py": "from django.db.models import *\nclass Invoice(Model): cents = IntegerField()",
         "urls.py": "from django.urls import path\nfrom shop.views import place\n"
@@ -311,8 +336,7 @@ def test_the_asyncio_classes_have_the_same_methods_and_arguments(name):
 
 @pytest.mark.slow
 def test_the_asyncio_test_of_the_manual_passes(tmp_path):
-    page = (ROOT / "docs/develop/testing.md").read_text("utf-8")
-    (tmp_path / "test_counting.py").write_text(re.search(r'"test_counting.py"\n(.*?)```', page, re.DOTALL)[1], "utf-8")
+    shutil.copy(EXAMPLES / "test_counting.py", tmp_path)
 
     command = [sys.executable, "-m", "pytest", "-p", "pytest_asyncio.plugin"]
     environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}

@@ -1,6 +1,5 @@
 """Tests of `rewind.eventsourcing` beyond the library's own cases, with its SQLite module as the reference."""
 
-import re
 import subprocess
 import sys
 import threading
@@ -23,6 +22,7 @@ from eventsourcing.persistence import (
 )
 from eventsourcing.sqlite import SQLiteFactory, SQLiteTrackingRecorder
 from eventsourcing.utils import Environment
+from manual import block
 
 import rewind
 from rewind.core.reading.reads import ContextRead
@@ -269,16 +269,14 @@ print(application.save(Aggregate())[0].notification.id)
 
 @pytest.mark.slow
 def test_the_program_of_the_guide_prints_what_it_says(env: dict[str, str]) -> None:
-    guide = (Path(__file__).parents[3] / "docs/develop/eventsourcing.md").read_text("utf-8")
-    source = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[0]
+    source = block("eventsourcing-program")
 
     assert output_of(source, env) == source.rpartition("# ")[2]
 
 
 @pytest.mark.slow
 def test_the_fixture_of_the_guide_gives_each_test_an_empty_store(tmp_path: Path) -> None:
-    guide = (Path(__file__).parents[3] / "docs/develop/eventsourcing.md").read_text("utf-8")
-    fixtures = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[1]
+    fixtures = block("eventsourcing-fixtures")
     tests = """
 from eventsourcing.application import Application
 from eventsourcing.domain import Aggregate

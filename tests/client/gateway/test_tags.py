@@ -3,17 +3,16 @@
 import json
 import re
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from random import Random
 from threading import Barrier
-from uuid import uuid4
+from uuid import NAMESPACE_URL, uuid4, uuid5
 
 import pytest
 from gateways.running import Caller, fitting, new
+from manual import block
 
 import rewind
 
-DOCS = Path(__file__).parents[3] / "docs"
 WRITERS = 8
 
 
@@ -252,14 +251,9 @@ def test_random_concurrent_conditions_are_decided_as_the_final_log_says(make_cal
             assert matches[: len(seen) + 1] == [*seen, answer.json["position"]]
 
 
-def examples(page, title=r"\w+"):
-    text = (DOCS / page).read_text("utf-8")
-    return re.findall(rf'^```\w+ title="{title}"\n(.*?)^```', text, re.DOTALL | re.MULTILINE)
-
-
 def test_the_guides_program_prints_what_its_comments_say(memory, capsys):
-    erasure, guard = examples("reference/deleted-events.md", "(?:erasure|tombstones)")
-    program = "\n".join([*examples("develop/tags.md"), erasure, guard]).replace("127.0.0.1:7070", memory.url)
+    program = block("tags-find", "tags-unique", "tags-seats", "tags-erasure", "tags-tombstones")
+    program = program.replace("rewind://127.0.0.1:7070", memory.url)
 
     exec(program, {})  # noqa: S102 - the guide's own code
 
@@ -268,8 +262,29 @@ def test_the_guides_program_prints_what_its_comments_say(memory, capsys):
     assert printed == re.findall(r"print\(.*\)  # (.*)", program)
 
 
+def test_a_condition_on_its_own_tag_makes_an_append_idempotent(memory):
+    tag = "command:k-41"
+    paid = rewind.NewEvent("FeePaid", b'{"cents": 500}', uuid5(NAMESPACE_URL, tag), tags=[tag])
+    is_first = rewind.Condition(rewind.Match(tags=[tag]))
+
+    with rewind.connect(memory.url) as cluster:
+        store = cluster.with_context(cluster.create_context(uuid4().hex, ordered=True).name)
+
+        assert [store.append("student-1", paid, condition=is_first).position for _ in range(2)] == [1, 1]
+
+
+def test_a_read_with_a_partition_key_gives_a_condition_in_a_partitioned_context(memory):
+    booked = rewind.NewEvent("Booked", b"{}", tags=["room:12"])
+
+    with rewind.connect(memory.url) as tenants:
+        history = tenants.read_all(prefix="{acme}", tags=["room:12"])
+
+        assert list(history) == []
+        assert tenants.append("{acme}booking-1", booked, condition=history.condition).version == 1
+
+
 def test_the_guides_request_takes_a_name_once(caller):
-    body = fitting("Append", json.loads(*examples("develop/http.md", "append")))
+    body = fitting("Append", json.loads(block("http-conditional-append")))
 
     first = caller.post("/v1/append", body)
     body["events"][0]["id"] = str(uuid4())

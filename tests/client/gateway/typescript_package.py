@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from gateways.guide import environment
 from gateways.running import Program, in_thread
+from manual import block, block_files, block_names, console_steps
 from real_nodes.cluster import RealCluster, eventually
 from real_nodes.keyed_cluster import KeyedCluster
 from real_nodes.runbook import STREAMS, append, put_back, take_snapshot
@@ -27,7 +28,6 @@ from rewind_node.tools.local.demo import free_port_base
 pytestmark = pytest.mark.timeout(900)
 
 ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "docs/develop/typescript.md").read_text("utf-8")
 SHOWN_URL = "http://127.0.0.1:7073"
 STRICT = "--strict --exactOptionalPropertyTypes --noEmit --target es2022 --module nodenext --types node"
 COMMAND = """
@@ -112,14 +112,14 @@ def package(tmp_path_factory):
     generated = shutil.ignore_patterns("node_modules", "dist", "*.tgz", "package-lock.json")
     shutil.copytree(ROOT / "client/typescript", clone / "client/typescript", ignore=generated)
     shutil.copy(ROOT / "LICENSE", clone)
-    run(clone, re.search(r"^\(cd client/typescript.*", PAGE, re.MULTILINE)[0])
+    run(clone, block("typescript-pack").splitlines()[0])
     return clone / "client/typescript"
 
 
 @pytest.fixture(scope="module")
 def shop(package):
     """Return the guide's project, in which the tarball is installed."""
-    run(package.parents[1], re.search(r'```bash title="project"\n(.*?)```', PAGE, re.DOTALL)[1])
+    run(package.parents[1], block("typescript-project"))
     return package.parents[1] / "shop"
 
 
@@ -182,12 +182,11 @@ def test_the_tests_of_the_package_pass(package, shop, cluster, start_gateway, tr
 
 def test_the_guide_compiles_and_prints_what_it_shows(shop, cluster, start_gateway):
     url = start_gateway(cluster).url()
-    files = dict(re.findall(r'```typescript title="(.+?)"\n(.*?)```', PAGE, re.DOTALL))
-    readme = (ROOT / "client/typescript/README.md").read_text("utf-8").replace("order-1", "readme")
-    files["readme.ts"] = re.search(r"```typescript\n(.*?)```", readme, re.DOTALL)[1]
+    files = block_files(*block_names("typescript-"))
+    files["readme.ts"] = block("npm-readme").replace("order-1", "readme")
     for name, source in files.items():
         (shop / name).write_text(source.replace(SHOWN_URL, url), "utf-8")
-    steps = re.findall(r"^\$ ([^\n]+)\n(.*?)(?=^\$ |^```)", PAGE, re.MULTILINE | re.DOTALL)
+    steps = console_steps(*block_names("typescript-"))
 
     run(shop, f"npx tsc {STRICT} {' '.join(files)}")
 

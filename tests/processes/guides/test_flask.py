@@ -6,19 +6,18 @@ import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection
-from pathlib import Path
 
 import psutil
 import pytest
 from app_examples.domain import WAIT_S, until
+from manual import block, block_files
 
 import rewind
 from rewind_node.testing import MemoryCluster
 
 pytestmark = pytest.mark.processes
 
-PAGE = (Path(__file__).parents[3] / "docs/develop/flask.md").read_text("utf-8")
-GUNICORN, CELERY = (each.split() for each in re.findall(r"`((?:gunicorn|celery) --[^`]*)`", PAGE))
+GUNICORN, CELERY = (each.split() for each in block("flask-start").splitlines())
 EVENTS = 300
 # A task whose time limit ends at any point of its commands and loads, with a codec that skips what it cannot read.
 # And the process that first gets the task of one order is killed.
@@ -58,7 +57,7 @@ def start_limited():
 
 @pytest.fixture
 def folder(tmp_path):
-    for name, text in re.findall(r'title="(.*?)"\n(.*?)```', PAGE, re.DOTALL):
+    for name, text in block_files("flask-shop", "flask-gunicorn").items():
         (tmp_path / name).write_text(text + LIMITED * (name == "shop.py"))
     return tmp_path
 

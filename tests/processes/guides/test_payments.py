@@ -1,4 +1,4 @@
-"""The payment example of `docs/develop/effects.md` through a restore and a recovery, which lose its renewals."""
+"""The manual's payment example through a restore and a recovery, which lose its renewals."""
 
 import runpy
 import shutil
@@ -8,7 +8,7 @@ from unittest.mock import MagicMock
 
 import pytest
 from app_examples.domain import WAIT_S, until
-from real_nodes.guides import block
+from manual import block
 from real_nodes.keyed_cluster import command
 
 import rewind
@@ -45,7 +45,7 @@ def recovery(cluster, folder):
 def test_no_card_is_charged_twice(make_cluster, tmp_path, procedure):
     cluster, service = make_cluster(nodes=1, partitions=2).serve(), MagicMock()
     charge = service.connect().__enter__().charge  # Threads that create a part of a mock at once get different ones.
-    (tmp_path / "page.py").write_text(IMPORTS + block("develop/effects.md", "python", "charge"))
+    (tmp_path / "page.py").write_text(IMPORTS + block("effects-charge"))
 
     def load(store):
         return runpy.run_path(str(tmp_path / "page.py"), {"store": store, "payment_service": service})

@@ -5,12 +5,12 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from real_nodes.guides import DOCS, block
+from manual import ROOT, block
 
 from gateways.guide import environment
 from gateways.running import WAIT_S
 
-EXAMPLES = DOCS.parent / "client/examples"
+EXAMPLES = ROOT / "client/examples"
 LANGUAGES = ("go", "java", "csharp")
 OFFLINE = {
     "CGO_ENABLED": "0",
@@ -35,7 +35,7 @@ class Bank:
         (home / "go/telemetry").mkdir(parents=True)
         (home / "go/telemetry/mode").write_text("off", "utf-8")  # Go has no variable for this.
         self.variables = environment("") | OFFLINE | LESS_CPU | dict.fromkeys(("HOME", "XDG_CONFIG_HOME"), str(home))
-        build = block("../client/examples/README.md", "bash", language)
+        build = block(f"bank-build-{language}")
         self.command = self.shell(build + 'echo "$BANK"').splitlines()[-1].split()
 
     def shell(self, script: str) -> str:

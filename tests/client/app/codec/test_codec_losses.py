@@ -2,7 +2,6 @@
 
 import math
 import pickle
-import re
 import runpy
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time
@@ -16,9 +15,10 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
+from manual import block
 from pydantic import AnyUrl, BaseModel, Field, Json, PlainSerializer, RootModel, SecretStr, create_model
 
-from rewind import Event, InvalidArgument, NewEvent
+from rewind import ALL, Event, InvalidArgument, NewEvent
 from rewind.app import Codec, Commands, Erased, UndecodableEvent
 
 T = TypeVar("T")
@@ -244,8 +244,28 @@ def test_an_erased_event_names_the_class_that_it_would_be_read_as(store):
 
 
 def test_the_examples_of_the_manual_run(url, tmp_path, monkeypatch):
-    page = (Path(__file__).parents[4] / "docs/develop/events.md").read_text("utf-8")
-    (tmp_path / "page.py").write_text("".join(re.findall(r"```python.*?\n(.*?)```", page, re.DOTALL)), "utf-8")
+    (tmp_path / "page.py").write_text(block("events-codec", "events-names", "events-change", "events-repair"), "utf-8")
     monkeypatch.setenv("REWIND_SERVERS", url)
+    renamed = make_dataclass("Renamed", [("amount", int, 0)])
 
-    assert runpy.run_path(str(tmp_path / "page.py"))["erased"] == Erased("Ordered")
+    page = runpy.run_path(str(tmp_path / "page.py"))
+    with page["store"] as store:
+        report = Codec(renamed, names={renamed: "Paid"}).check(store.read("order-1"))
+        store.append("order-2", NewEvent("Ordered", b'{"buyer": "Bob", "at": "2026-03-01T09:00:00Z"}'))
+        store.erase("order-2", ALL)
+        erased, tombstone = map(page["changed"].decode, store.read("order-2"))
+
+    assert not report
+    [failure] = report.failures
+    assert (failure.type, failure.count, failure.stream, failure.version) == ("Placed", 1, "order-1", 1)
+    assert [(each.type, each.key) for each in report.unread] == [("Paid", "cents")]
+    assert (erased, erased.current_type, tombstone.type) == (Erased("Ordered"), "Placed", "$erased")
+
+
+def test_only_omit_unset_leaves_out_the_fields_that_were_not_set():
+    class Changed(BaseModel):
+        name: str | None = None
+        city: str | None = None
+
+    assert Codec(Changed).encode(Changed(city="Oslo")).data == b'{"name":null,"city":"Oslo"}'
+    assert Codec(Changed, omit_unset=True).encode(Changed(city="Oslo")).data == b'{"city":"Oslo"}'

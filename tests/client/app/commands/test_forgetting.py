@@ -1,13 +1,12 @@
 """`Commands.forget`: whose fields it erases, what it refuses, and what projections learn."""
 
 import asyncio
-import re
 import runpy
 from dataclasses import dataclass
-from pathlib import Path
 
 import msgspec
 import pytest
+from manual import block
 from pydantic import AliasChoices, BaseModel, Field, RootModel
 
 import rewind
@@ -359,9 +358,8 @@ def test_mistakes_are_refused(store):
 
 
 def test_the_examples_of_the_manual_run(url, tmp_path, monkeypatch):
-    page = (Path(__file__).parents[4] / "docs/develop/forgetting.md").read_text("utf-8")
     monkeypatch.setenv("REWIND_SERVERS", url)
-    (tmp_path / "page.py").write_text("".join(re.findall(r"```python.*?\n(.*?)```", page, re.DOTALL)), "utf-8")
+    (tmp_path / "page.py").write_text(block("forgetting-example", "forgetting-fields"), "utf-8")
 
     with runpy.run_path(str(tmp_path / "page.py"))["names"]() as names:
         assert names == {"order-1": (1, None)}

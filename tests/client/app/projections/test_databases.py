@@ -1,13 +1,11 @@
 """A projection's assumptions about its database, the event that it blames, and its time limits. All on SQLite."""
 
 import asyncio
-import re
 import sqlite3
 import threading
 from collections import Counter
 from contextlib import closing, contextmanager
 from datetime import timedelta
-from pathlib import Path
 
 import pytest
 import sqlalchemy
@@ -15,6 +13,7 @@ from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 from app_examples.domain import CODEC, LOG, WAIT_S, Added, append, logged, record, stored, until
 from freezegun import freeze_time
+from manual import block
 
 import rewind
 from rewind import DeadlineExceeded, Event, EventsDeleted, InvalidArgument, Unavailable
@@ -103,9 +102,8 @@ def test_a_projection_that_has_seen_its_checkpoint_misses_it_among_others(store,
 
 
 def test_the_manual_keeps_alembic_from_dropping_the_checkpoints(make, tmp_path):
-    page = (Path(__file__).parents[4] / "docs/develop/projections.md").read_text("utf-8")
     recipe = {}
-    exec(re.search(r'title="env.py"\n(.*?)```', page, re.DOTALL)[1], recipe)  # noqa: S102 - our own
+    exec(block("projections-alembic"), recipe)  # noqa: S102 - our own
     make().catch_up()
 
     with sqlalchemy.create_engine(f"sqlite:///{tmp_path}/view.db", poolclass=sqlalchemy.NullPool).begin() as tx:

@@ -1,21 +1,44 @@
-"""The examples of `docs/develop/sql.md` give the answers that it shows."""
+"""The manual's examples of SQL give the answers that it shows."""
 
 import re
 import shlex
 import subprocess
 import sys
-from pathlib import Path
 
 import polars as pl
+from manual import block, block_names
 
 from rewind import NewEvent
+from rewind.arrow import EventTable
+from rewind.cli.sql.command import sql
 
-PAGE = Path(__file__).parents[4] / "docs" / "develop" / "sql.md"
+FURTHER_QUESTIONS = [
+    """\
+$ rewind sql --types OrderCancelled "select left(metadata->>'time', 7) as month, data->>'reason' as reason,
+  count(*) as orders from events group by all order by month"
+month    reason           orders
+2026-01  changed my mind      93
+2026-02  changed my mind       3
+""",
+    """\
+$ rewind sql --prefix order- "with steps as (select stream, type, (metadata->>'time')::timestamptz as time
+  from events) select round(median(epoch(shipped.time - paid.time)) / 3600)::int as median_hours
+  from steps paid join steps shipped using (stream) where paid.type = 'OrderPaid' and shipped.type = 'OrderShipped'"
+median_hours
+          68
+""",
+    """\
+$ rewind sql --prefix account- --csv "select stream, arg_max((data->>'balance')::int, version) as cents
+  from events group by stream order by cents desc limit 2"
+"stream","cents"
+"account-0593","846753"
+"account-0298","823749"
+""",
+]
 
 
 def test_the_examples_give_the_answers_that_the_page_shows(cluster, run, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    blocks = re.findall(r'```(\w+) title="\w+"\n(.*?)```', PAGE.read_text(encoding="utf-8"), re.DOTALL)
 
     def output_of(command):
         program, *words = shlex.split(command)
@@ -25,22 +48,20 @@ def test_the_examples_give_the_answers_that_the_page_shows(cluster, run, tmp_pat
         assert code == 0, errors
         return output
 
-    for language, text in blocks:
-        if language == "python":
-            exec(text.replace("127.0.0.1:7070", cluster.url), {})  # noqa: S102 - the manual's example
-        elif language == "console":
-            command, answer = re.fullmatch(r'\$ (.*?".*?")\n(.*)', text, re.DOTALL).groups()
-            assert [line.rstrip() for line in output_of(command).splitlines()] == answer.splitlines()
-        else:
-            for command in text.splitlines():
-                output_of(command)
-    assert len(blocks) == 9
+    for command in block("sql-load", "sql-export").splitlines():
+        output_of(command)
+
+    for text in [*map(block, ["sql-books", "sql-order", "sql-copy"]), *FURTHER_QUESTIONS]:
+        command, answer = re.fullmatch(r'\$ (.*?".*?")\n(.*)', text, re.DOTALL).groups()
+        assert [line.rstrip() for line in output_of(command).splitlines()] == answer.splitlines()
+    exec(block("sql-frames").replace("127.0.0.1:7070", cluster.url), {})  # noqa: S102 - the manual's example
+    assert len(block_names("sql-")) == 6
 
 
 def test_the_expressions_in_the_text_work(store, run, query, tmp_path):
     store.append("a", [NewEvent("T", b'{"owner":"Ada","amount":12345678901234567.89}'), NewEvent("T", b"NaN")])
     run("export", "--parquet", tmp_path)
-    text = PAGE.read_text("utf-8") + (PAGE.parents[1] / "reference/edge-cases.md").read_text("utf-8")
+    text = sql.help + EventTable.__doc__
     copy = f"{tmp_path}/*/*.parquet"
     exact, where, owners = (re.search(f"`({start}.*?)`", text)[1] for start in ("json_transform", "where ", r"frame\["))
 

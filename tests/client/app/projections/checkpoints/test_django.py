@@ -1,13 +1,10 @@
 """Read models in Django's ORM, on SQLite and on PostgreSQL."""
 
 import os
-import re
 import signal
 import sqlite3
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
-from types import SimpleNamespace
 
 import django
 import psycopg
@@ -195,16 +192,15 @@ def test_a_connection_that_the_server_has_closed_is_replaced(store, server, line
 
 
 @pytest.mark.usefixtures("lines")
-def test_the_example_of_the_manual_runs(store):
-    page = (Path(__file__).parents[5] / "docs/develop/django.md").read_text("utf-8")
+def test_a_projection_works_with_the_default_database(store):
+    def show(_, value, event):
+        created.append({"id": event.stream, "buyer": value.n})
+
     created = []
-    order = SimpleNamespace(objects=SimpleNamespace(create=lambda **fields: created.append(fields)))
-    names = {"store": store, "codec": CODEC, "Order": order, "Placed": Added}
-    code = re.search(r'title="projections.py"\n(.*?)```', page, re.DOTALL)[1]
-    exec(code.replace("value.buyer", "value.n"), names)  # noqa: S102 - our own
+    view = Projection(store, "orders", CODEC, django_atomic(), show, prefix="order-")
     append(store, "order-1", 7)
 
-    names["view"].catch_up()
+    view.catch_up()
 
     assert created == [{"id": "order-1", "buyer": 7}]
 

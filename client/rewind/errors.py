@@ -48,6 +48,12 @@ class StaleCheckpoint(InvalidArgument):
     """A checkpoint or token is from before a restore or recovery, and may cover events that were lost.
 
     `checkpoint` is the last valid one before it. Rebuild the read model, or resume there and accept repeats.
+
+    A checkpoint stays valid, through eight restores or recoveries, if it lies within the committed events that the new
+    cluster has inherited, is not after `--snapshot-time`, and its event is not deleted or expired. Where a split has
+    left a hole at its position, the events next to the hole count. After a crash, the checkpoints of the last second
+    can be refused too, or of ten seconds on a single node. `has_reached` cannot compare those of the old cluster with
+    those of the new one.
     """
 
     def __init__(self, text: str, checkpoint: str) -> None:

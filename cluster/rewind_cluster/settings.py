@@ -127,18 +127,19 @@ SETTINGS = {
     ),
     "spread": Setting(
         "spread", _labels, ",".join, FIRST,
-        "failure domains: labels in which replicas should differ,\noutermost first: zone,rack,host",
+        "failure domains: up to 8 labels in which replicas should\ndiffer, outermost first: zone,rack,host",
     ),
     "copy-share": Setting(
         "copy_share", _percent, "{}%".format, FIRST,
-        "share of a node's time for copying and deleting replicas\nwhile it has work for clients: 1% to 100%",
+        "share of a busy node's time for moves, repairs, backups,\ncompaction and defragmentation: 1% to 100%",
     ),
     "hold-level": Setting(
         "hold_level", _yes_or_no, lambda is_held: "yes" if is_held else "no", FIRST,
         "yes: keep the feature level after an upgrade,\nso that a rollback stays possible",
     ),
     "key-age": Setting(
-        "key_age_us", _duration_us, _duration_text, FIRST, "users' keys that are older need attention: 90d, never"
+        "key_age_us", _duration_us, _duration_text, FIRST,
+        "users' keys that are older need attention, but keep\nworking: 90d, never",
     ),
     "clock-lead": Setting(
         "clock_lead_us", _duration_us, _duration_text, HEALTH_CHECKS,
@@ -150,7 +151,7 @@ SETTINGS = {
     ),
     "defrag-every": Setting(
         "defrag_every_us", _duration_us, _duration_text, DELETION,
-        "a node rewrites its database to remove deleted data\nwithin about this time: 7d, never",
+        "a node rewrites its database to remove deleted data\nwithin about this time: 7d, or never, which may keep it",
     ),
     "compression": Setting(
         "compression", _zstd_or_off, lambda is_on: "zstd" if is_on else "off", COMPRESSION,

@@ -15,7 +15,7 @@ from rewind_cluster.protocol.peer_messages import PEER_CODEC
 
 INTRODUCTION = """# Messages
 
-This page is generated from the classes in `cluster/rewind_cluster/protocol/`. Read it together with the
+These messages are defined in `cluster/rewind_cluster/protocol/`. Read this page together with the
 [wire protocol](../internals/protocol.md), and the rules for [clients](../internals/client-protocol.md) or
 [peers](../internals/peer-protocol.md), which also explain the fields that recur.
 

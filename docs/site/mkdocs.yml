@@ -32,7 +32,7 @@ plugins:
           options:
             docstring_style: null
             extensions: [doctests.py]
-            filters: ["!^_", "!^(begin|open_context|logger|removes_events|[A-Z_]+_US)$"]
+            filters: ["!^_", "!^(begin|fire_due|open_context|logger|removes_events|[A-Z_]+_US)$"]
             inherited_members: true
             members_order: source
             merge_init_into_class: true
@@ -68,12 +68,10 @@ nav:
       - Delete data:
           - develop/deletion.md
           - develop/forgetting.md
-          - reference/deleted-events.md
-      - The plain calls:
+      - The low-level API:
           - develop/append-and-read.md
           - develop/idempotency.md
           - develop/subscriptions.md
-          - develop/order.md
       - Frameworks and languages:
           - develop/django.md
           - develop/flask.md
@@ -81,7 +79,6 @@ nav:
           - develop/typescript.md
           - develop/http.md
           - develop/http-groups.md
-          - develop/push.md
   - Operate:
       - Run a cluster:
           - operate/sizing.md
@@ -91,6 +88,9 @@ nav:
           - operate/monitoring.md
           - operate/nodes.md
           - operate/upgrading.md
+      - From time to time:
+          - operate/key-rotation.md
+          - operate/load-testing.md
       - Platforms:
           - operate/kubernetes.md
           - operate/manifests.md
@@ -100,26 +100,26 @@ nav:
       - When something fails:
           - operate/runbook.md
           - operate/health.md
-          - operate/dashboard.md
           - operate/disk-space.md
           - operate/restore.md
           - operate/recovery.md
-      - Rare work:
+      - Migration and tenants:
           - operate/sharing.md
           - operate/moving.md
-          - operate/key-rotation.md
           - operate/standby.md
           - operate/more-partitions.md
           - operate/copying.md
-          - operate/load-testing.md
   - Reference:
       - reference/api.md
+      - reference/http-api.md
       - reference/guarantees.md
-      - reference/edge-cases.md
       - reference/command-line.md
       - reference/all-commands.md
       - reference/import-export.md
       - reference/configuration.md
+      - reference/options.md
+      - reference/metrics.md
+      - reference/alerts.md
       - reference/glossary.md
       - source/client/examples/README.md
       - Changelog: source/CHANGELOG.md
@@ -143,11 +143,8 @@ nav:
           - internals/reverts.md
           - internals/compaction.md
           - internals/tags.md
-          - internals/limits.md
-          - internals/supervision.md
           - internals/page-cache.md
           - internals/lineage.md
-          - internals/split.md
       - The cluster:
           - internals/cluster.md
           - internals/raft.md
@@ -157,10 +154,10 @@ nav:
           - internals/client.md
           - internals/consumers.md
           - internals/backup-runs.md
-          - internals/bench.md
       - Formats:
           - internals/protocol.md
           - internals/client-protocol.md
           - internals/peer-protocol.md
+          - reference/messages.md
           - internals/log.md
           - internals/backup-format.md

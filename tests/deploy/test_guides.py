@@ -5,7 +5,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from manual import block
+from manual import block, manual_text
 
 from rewind.gateway.metrics import RESPONSES, SECONDS
 from rewind_node.admin.prometheus import SnapshotCollector
@@ -39,8 +39,7 @@ def test_alerts_and_the_guide_name_only_metrics_that_exist() -> None:
     defined = {metric.name for metric in SnapshotCollector(lambda: (SNAPSHOT, 0.0)).collect()} | DEFINITIONS.keys()
     defined |= {RESPONSES, SECONDS}
     named = re.findall(r"\brewind_[a-z_]+\b(?!\*)", (DEPLOY / "monitoring/alerts.yml").read_text("utf-8"))
-    for page in ("monitoring.md", "sharing.md"):
-        named += re.findall(r"`(rewind_[a-z_]+)[`{]", (DEPLOY.parent / "docs/operate" / page).read_text("utf-8"))
+    named += re.findall(r"`(rewind_[a-z_]+)[`{]", manual_text("operate/*.md"))
 
     assert len(named) > 20
     assert {re.sub("_(sum|count)$", "", name) for name in named if not name.startswith("rewind_process_")} <= defined

@@ -143,6 +143,21 @@ def test_the_index_rows_of_long_names_leave_room_for_a_deletion(filled):
 # Disks that differ.
 
 
+def test_disks_that_lose_their_last_byte_in_turn_recover_without_a_restart(filled):
+    with filled(nodes=3, sizes=LARGE, batch=5, percent_full=0) as run:
+        accepted = []
+        for host in run.members:
+            host.add_file("late file")
+            run.cluster.turns(3000)
+            accepted.append(run.append())
+
+        run.remove_other_files()
+
+        assert accepted == [True, False, False]
+        assert run.append()
+        run.check_events()
+
+
 def leave_followers_free(run, mib):
     run.leave_free(mib, *(host for host in run.members if host is not run.cluster.leader(1)))
     run.cluster.turns(2000)  # until they have reported that

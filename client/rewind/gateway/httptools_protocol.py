@@ -5,6 +5,9 @@ heads, and HTTP/1.0 is left to h11, with which uvicorn does not answer it in chu
 
 uvicorn feeds httptools all that arrives, which bounds neither a head nor the pipelined requests, and makes `cycle` the
 last request instead of the one that is being answered. Here it gets one request at a time, and only whole heads.
+
+A repeated header is unusual too. In a body, httptools is stricter than h11: it refuses a bare CR in a chunk's
+extension, and some trailers.
 """
 
 import re

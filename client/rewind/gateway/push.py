@@ -3,6 +3,14 @@
 Only a failure that the event itself has caused counts as an attempt, because otherwise an outage would *park*
 (dead-letter) every event. After any other failure the event is *postponed*: it goes back to the group with a delay, and
 no attempt is counted. So a waiting event takes no thread, the group's status shows it, and push keeps no copy of it.
+
+- In an outage, an event is sent again within a second, or up to a minute if thousands wait. After 10 s, stderr says so.
+- Only one of several overlapping timeouts counts as an attempt, because the whole service may hang.
+- After a crash, an event is sent alone, which pauses the others for two seconds at most. If other requests break off
+  with it once more, its next try pauses them until it has ended.
+- `Retry-After` is in seconds or a date. If `--at-once` streams in a row get it, push tries only one other event a
+  second, until that time is over or one is accepted.
+- `REWIND_PUSH_AUTHORIZATION` is sent without any quotes around it or the header's name before it.
 """
 
 import logging

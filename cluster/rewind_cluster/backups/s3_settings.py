@@ -2,6 +2,8 @@
 
 An invalid setting raises `ValueError`. Its message names the variable, and never has the value of a secret. A
 setting that is ignored draws a warning.
+
+An unusable profile is an error, but only a warning if variables give the credentials.
 """
 
 import base64

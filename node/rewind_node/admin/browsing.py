@@ -2,6 +2,32 @@
 
 Names go in the query, never in the path, because a stream can be called `..` or `a//b`, which proxies normalize.
 The module `authorization` checks access.
+
+The paths serve the dashboard and manual inspection; applications use the client. Only `stream` and `group` are
+required.
+
+- `/api/throughput`: `events_per_s`, newest last, and `step_s`.
+- `/api/contexts`: the `contexts` that the caller may read.
+- `/api/streams?context=&prefix=&after=`: up to 50 `streams` with their versions, or fewer among many deleted ones;
+  `more`, and then `next`, to give as `after`; `missing_partitions`, which are unreachable.
+- `/api/events?context=&stream=&version=`: up to 50 `events` from that version backwards, each with the first 160 bytes
+  of its data as `text` or `base64`; `more`.
+- `/api/event?context=&stream=&version=`: one event with all its data, `metadata` and `tags`.
+- `/api/latest?context=&type=&tag=&until=&before=`: the newest 50 matching `events` up to the time `until` (ISO 8601),
+  each with its `stream` and `partition`; `more`, and then `next`, to give as `before`; `stopped_early`, and then the
+  time `searched_to`; `missing_partitions`.
+- `/api/unsettled?context=&group=`: in `events`, a group's oldest unsettled one of each partition, oldest first, with
+  `age_seconds`, `attempts` and `retry_in_seconds`; a deleted one has no `stream` and no age; `missing_partitions`.
+- `/api/positions?after=`: up to 50 `contexts` that the caller may read, by name: `context`, the `partition` of an
+  ordered one, `max_age_seconds`, `max_events`, and, unless a partition is missing, `positions`, `expired` and
+  `last_append`; `usage` as in `rewind context usage`, or null if no node has given it; `more`; `missing_partitions`;
+  `missing_nodes`, which gave no usage.
+- `/api/parked?context=&group=`: a group's first 50 parked `events`, with `attempts`, `reason` and `replaying`; a
+  deleted one has no `stream`; `more`; `missing_partitions`.
+
+An error has the form `{"error": …}`, and says what to do. Its status is 400 or 404 for an invalid or unknown name or
+version, 401 for a missing or unknown access token, 403 if TLS is required or the context may not be read, 421 for a
+refused `Host` header, 429 beyond eight requests in flight, and 503 if the node hangs or no replica is reachable.
 """
 
 import asyncio

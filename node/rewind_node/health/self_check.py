@@ -6,6 +6,14 @@ directory still holds the files that are open. Its findings are warnings: the no
 
 The warning about a certificate begins 14 days before any in its chain expires, or in the last fifth of a lifetime of
 under 70 days if a CA has issued it.
+
+The node reports `do not restart it` if
+
+- the key file is missing or corrupt, or the other nodes would refuse it;
+- the TLS files are missing or do not match;
+- the configuration file is missing or invalid, or names another data directory, another node or an unusable address;
+- the database files were deleted, moved or replaced, or are not writable;
+- Rewind was uninstalled.
 """
 
 import os

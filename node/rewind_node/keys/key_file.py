@@ -6,6 +6,9 @@
 Nodes listen with the first secret and accept both. `new` holds the fingerprint of the added secret, so that `drop`
 never deletes it, and `revision` counts the steps, so that the status can tell which copy is the newest. Version 0.2.0
 ignores both fields and writes neither: with its files the steps rely on the order of the secrets alone.
+
+Commands, status and dashboard identify a secret by its fingerprint, the first eight digits of its public key. `--drop`
+refuses to delete the new secret. Nodes and clients of 0.2.0 can read the files of later versions.
 """
 
 import os

@@ -232,12 +232,6 @@ def test_each_alert_is_tested_silent_and_firing() -> None:
     assert tested == set(product(alert_rules(), (False, True)))
 
 
-def test_the_guide_lists_each_alert() -> None:
-    guide = (MONITORING.parents[1] / "docs/operate/monitoring.md").read_text("utf-8")
-
-    assert re.findall(r"^\| `(Rewind\w+)`", guide, re.MULTILINE) == list(alert_rules())
-
-
 def test_no_panel_of_the_dashboard_covers_another() -> None:
     places = [panel["gridPos"] for panel in grafana_dashboard()["panels"]]
 

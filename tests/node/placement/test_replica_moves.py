@@ -135,6 +135,21 @@ def test_a_new_node_whose_disk_is_full_for_a_while_gets_its_share_afterwards(ela
     ]
 
 
+def test_a_node_that_dies_while_it_joins_can_be_removed_and_is_neither_dialled_nor_in_the_way(elastic):
+    first, dead = elastic.hosts[0], knock(elastic, "n4")
+    address = dead.state.me.peer_address
+    elastic.until(lambda: first.state.map.moving)
+    dead.crash()
+    assert address in first.state.peers.links
+
+    operate(elastic, "node remove", node="n4")
+    becomes_well(elastic)
+    join(elastic, "n5")
+
+    assert not any(address in host.state.peers.links for host in elastic.hosts if host.node)
+    assert sum("n5" in voters(elastic, partition) for partition in (1, 2, 3)) == 2
+
+
 def test_five_megabytes_that_a_node_gave_away_are_deleted_within_a_second(elastic, named, monkeypatch):
     monkeypatch.setattr(replica_lifecycle, "GRACE_US", 0)
     client = elastic.client()

@@ -9,6 +9,13 @@ as free space, so a node accepts appends again after replicas have been moved of
 Index rows that are only in memory count as used. Free space is measured after each of LMDB's commits, and until the
 next a follower drops the entries that would not fit, which its leader sends again. An append must leave three quarters
 of the reserve, and a merge begins only if its output fits above the reserve.
+
+Below three eighths of the reserve, deletions from streams stop, while retention and the deletion of a context go on.
+Below a quarter, or 3.3 MiB, the node stores no more replicated events. Below a sixth on a majority, all deletions stop.
+Freed pages count only while the file system itself has an eighth of the reserve free.
+
+Compaction needs about 3 MB of working room. Apart from that and tombstones, no deletion or expiry makes the file grow.
+A node keeps 4 MiB allocated, so only a larger commit fails on a full disk, unless the file system copies on write.
 """
 
 import os

@@ -2,6 +2,8 @@
 
 Their events are restored, but the new cluster refuses such an append with `CrossPartition`. The count is a lower bound,
 because compaction and earlier splits drop the record of which streams were appended to together.
+
+The count is stored with each parent's last counted index, so a resumed run counts nothing twice.
 """
 
 from collections.abc import Callable, Iterator, Sequence

@@ -19,6 +19,9 @@ equal logs.
 
 In an ordered context, a group or parked event that was refused at the parent's limit may appear in the child. The
 operator deletes or discards it. If that child is then not compacted, its next deletion of a stream resumes compaction.
+
+An ordered context's child is its number modulo K, which its record in partition 0 then names. A partial entry keeps its
+horizon. A split entry has none, and can be split again or compacted like any other.
 """
 
 import re

@@ -135,8 +135,8 @@ def recover(**flags: Any) -> None:
     --accept-loss can delete acknowledged events. It cuts a damaged log at the damage, which in a compacted log is often
     the start. Of different histories it keeps the highest term and index, and no old checkpoint stays valid.
 
-    A prepared node ignores the options partitions and bootstrap. If it has logs, it joins no running cluster, but keeps
-    them and exits with code 5. Repeating the command after the new cluster has started does nothing.
+    After this command, a node ignores the options partitions and bootstrap. If it has logs, it joins no running
+    cluster, but keeps them and exits with code 5. Repeating the command after the new cluster has started does nothing.
 
     JSON keys: source_cluster, node, prepared, lost, survivors, logs (partition, index, term, time, voter, damaged),
     missing (partitions without an intact log), retentions (context, max_age_seconds, max_events).
@@ -175,9 +175,10 @@ def restore(**flags: Any) -> None:
     Restore every seed to the same time, then start them all. They bootstrap a cluster with a new ID.
 
     An interrupted restore resumes, also with another --until, but cannot go back before a time that it has completed. A
-    node does not start on an unfinished restore, and never joins a running cluster with a restored directory. If a file
-    is damaged, another chain that covers the time is used, but never an earlier time. Missing files at a chain's end go
-    unnoticed, so check the printed time.
+    node does not start on an unfinished restore, and never joins a running cluster with a restored directory.
+
+    If a file is damaged, another chain that covers the time is used, but never an earlier time. Missing files at a
+    chain's end go unnoticed, so check the printed time.
 
     With more seeds than replicas, each restores only its share. It needs that disk space, and 200 MB of memory plus 3
     bytes for each append. With --split, --only and --json use the new numbers of the partitions.

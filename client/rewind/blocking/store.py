@@ -67,18 +67,19 @@ def connect(
     Raises `Unavailable` if no node answers in time, `ContextNotFound`, `InvalidArgument`, `AccessDenied`,
     `ProtocolError`.
 
-    The URL is the usual way to name the nodes. If several places name them, the first of these counts: `where`, the
-    file in `credentials`, `REWIND_SERVERS`, the file in `REWIND_CREDENTIALS`. Pass `credentials=""` to ignore that last
-    variable. If every node rejects the client, or a permission is missing, calls raise `AccessDenied` at once.
+    **Precedence.** The URL is the usual way to name the nodes. If several places name them, the first of these counts:
+    `where`, the file in `credentials`, `REWIND_SERVERS`, the file in `REWIND_CREDENTIALS`. Pass `credentials=""` to
+    ignore that last variable. If every node rejects the client, or a permission is missing, calls raise `AccessDenied`
+    at once.
 
-    If the nodes are in distant regions, let `timeout` allow at least two round trips between them, because a leader
-    must hear from a majority before it answers a read or starts a subscription.
+    **Distant regions.** Let `timeout` allow at least two round trips between the nodes, because a leader must hear from
+    a majority before it answers a read or starts a subscription.
 
-    If a process snapshot is restored more than once (Lambda SnapStart, CRIU, a cloned virtual machine), connect after
-    the restore, and append nothing before the snapshot. The clones would share a session, and the random event IDs that
-    were drawn in advance. If two clones use one sequence number for different events, the leader refuses the second,
-    which then appends in a new session, or raises `OutcomeUnknown` if its first attempt went into a dead connection.
-    But the same stream, type, data and ID count as a retry, and are not written.
+    **Cloned processes.** If a process snapshot is restored more than once (Lambda SnapStart, CRIU, a cloned virtual
+    machine), connect after the restore, and append nothing before the snapshot. The clones would share a session, and
+    the random event IDs that were drawn in advance. If two clones use one sequence number for different events, the
+    leader refuses the second, which then appends in a new session, or raises `OutcomeUnknown` if its first attempt went
+    into a dead connection. But the same stream, type, data and ID count as a retry, and are not written.
 
     >>> with rewind.connect("rewind://127.0.0.1:7070/default?timeout=5") as store:
     ...     store.version("order-that-is-not-there")
@@ -103,10 +104,10 @@ class Store:
     A store that is garbage-collected still finishes its appends. A process pool cannot take a store as an argument. The
     logger `rewind.client` reports connections and leader changes at INFO.
 
-    A signal handler's exception, such as a time limit, reaches the caller, and the next call works. A reader or
-    subscription that was waiting can go on. One that was taking events raises from then on, also for its checkpoint, so
-    resume from an earlier checkpoint. Under gevent, use `gevent.signal_handler`: a `KeyboardInterrupt` there can close
-    the store, become a `RuntimeError`, or block the store's I/O thread.
+    **Signals.** A signal handler's exception, such as a time limit, reaches the caller, and the next call works. A
+    reader or subscription that was waiting can go on. One that was taking events raises from then on, also for its
+    checkpoint, so resume from an earlier checkpoint. Under gevent, use `gevent.signal_handler`: a `KeyboardInterrupt`
+    there can close the store, become a `RuntimeError`, or block the store's I/O thread.
     """
 
     def __init__(self, target: Target, tracing: Tracing | None = None, lender: Ownership[Engine] | None = None) -> None:
@@ -394,9 +395,9 @@ class Store:
         name it. The remaining values keep their spelling, and no call can give a field another value. If you erase the
         tombstone itself, rebuild the projections that were behind.
 
-        The events keep their IDs, so a repeated command with an `id`, or append with `expected`, gets its first result.
-        With `idempotent=True` or a condition, a repetition may be refused. A repeated import reports a conflict. But if
-        you erase `$id`, or a condition's tag, a repetition may store the data again.
+        **Retries.** The events keep their IDs, so a repeated command with an `id`, or append with `expected`, gets its
+        first result. With `idempotent=True` or a condition, a repetition may be refused. A repeated import reports a
+        conflict. But if you erase `$id`, or a condition's tag, a repetition may store the data again.
 
         >>> placed = store.append("order-70", NewEvent("Placed", b'{"name":"Ada","cents":990}'))
         >>> result = store.erase_fields("order-70", [1], ["name", "phone"])
@@ -424,15 +425,15 @@ class Store:
 
         The command `rewind context retention` differs: it keeps a limit that you leave out.
 
-        Events never expire early by the nodes' clocks, and at most two steps late. A step is 10 s, or a hundredth of
-        `max_age` if that is longer, and a new leader begins a new step. Events that were stored together expire
-        together. Expiry pauses while a leader is cut off from the leader of partition 0, or its clock is ahead of the
-        others. A new reader starts at the oldest event that is not due to expire.
+        **Timing.** Events never expire early by the nodes' clocks, and at most two steps late. A step is 10 s, or a
+        hundredth of `max_age` if that is longer, and a new leader begins a new step. Events that were stored together
+        expire together. Expiry pauses while a leader is cut off from the leader of partition 0, or its clock is ahead
+        of the others. A new reader starts at the oldest event that is not due to expire.
 
-        If the clocks jump forward by over a minute, `max_age` ignores the jump for an hour, even across restarts, and
-        the status reports it, so that you can correct the time. Nodes also wait after downtime of the whole cluster,
-        but report only downtime of over an hour. A node with an empty or restored data directory trusts its clock at
-        once, and the other nodes stop waiting if their clocks agree with it.
+        **Clock jumps.** If the clocks jump forward by over a minute, `max_age` ignores the jump for an hour, even
+        across restarts, and the status reports it, so that you can correct the time. Nodes also wait after downtime of
+        the whole cluster, but report only downtime of over an hour. A node with an empty or restored data directory
+        trusts its clock at once, and the other nodes stop waiting if their clocks agree with it.
 
         >>> from datetime import timedelta
         >>> context = store.create_context("clicks")
@@ -530,19 +531,19 @@ class Store:
         includes the event just yielded. It skips deleted events. It raises `EventsDeleted` if events after its
         checkpoint have expired; with `skip_expired` it logs a warning and continues.
 
-        The total order is by `(timestamp, partition, position)`, and is the default only over HTTP. It holds even if
-        the nodes' clocks differ, except for a second after most of them jump forward by over a minute. Two `submit`s to
-        different partitions have no order unless you wait between them, and in rare cases another partition's events
-        come between those of one append.
+        **The total order** is by `(timestamp, partition, position)`, and is the default only over HTTP. Causes come
+        first even if the nodes' clocks differ, except for a second after most of them jump forward by over a minute.
+        Two `submit`s to different partitions have no order unless you wait between them, and in rare cases another
+        partition's events come between those of one append.
 
         An ordered read ends at a *cut*: a timestamp at or below which the partitions agree to stamp no further event.
         So it has all that was acknowledged before the call, and no later read finds an earlier event. In a partitioned
         context it refuses `consistency="any"`, and with "leader" it is linearizable all the same, and no faster.
 
-        `until` includes the whole microsecond of a `datetime`. The call waits for a time up to a second ahead of the
-        cluster, and raises `InvalidArgument` for a later one, or for a Unix time. `after` cannot be `NOW`. A read from
-        a position or a time has a `checkpoint` only once you have asked for an event. Events that are deleted during
-        the read do not count towards `limit`.
+        **Bounds.** `until` includes the whole microsecond of a `datetime`. The call waits for a time up to a second
+        ahead of the cluster, and raises `InvalidArgument` for a later one, or for a Unix time. `after` cannot be `NOW`.
+        A read from a position or a time has a `checkpoint` only once you have asked for an event. Events that are
+        deleted during the read do not count towards `limit`.
 
         >>> placed = store.append("order-3", NewEvent("OrderPlaced", b"{}"))
         >>> events = store.read_all(types=["OrderPlaced"], prefix="order-")
@@ -671,9 +672,12 @@ class Store:
         Raises `InvalidArgument` (also for a checkpoint beyond the newest event), `DeadlineExceeded`, or `Overloaded` if
         the store has too many subscriptions. `EventsDeleted` and `skip_expired` are as in `read_all`.
 
-        At a future position, `read_all` is empty, and a group raises an error. A position over ten million ahead is
-        always refused, because it is probably a Unix time. A time is that of the append, even for an imported event. A
-        time up to a minute ahead counts as `NOW`, and a later one is refused; with `ordered`, the limit is a second.
+        **Starting at a time.** The time of the append counts, even for an imported event. Your clock may be ahead of
+        the cluster's, so a time up to a minute ahead counts as `NOW`, and a later one is refused. With `ordered`, the
+        limit is a second.
+
+        **Starting at a future position.** Only a subscription waits: `read_all` is empty, and a group raises an error.
+        A position over ten million ahead is always refused, because it is probably a Unix time.
 
         An ordered subscription after `NOW` or a time starts at a cut, and so misses no append that was in flight then.
         A filter adds to its delay. Checkpoints work with and without `ordered`.
@@ -722,14 +726,13 @@ class Store:
 
         In a context with retention, resume with the subscription's `checkpoint` as `after`, because a stream that has
         expired uses its versions again; a version logs a warning. Once events have expired there, a future version
-        raises `EventsDeleted`. A checkpoint from before a future version was reached may repeat earlier versions.
+        raises `EventsDeleted`. With `skip_expired`, it gives a warning and the stream from its first event.
 
         Raises `InvalidArgument`, `TooLarge` and `Overloaded`; with `NOW`, also `DeadlineExceeded`.
 
-        With `skip_expired`, such a future version gives a warning and the stream from its first event. From a
-        checkpoint, the subscription catches up by scanning the partition. You can save the checkpoint before any event
-        has come. It may then repeat versions up to `after` if the partition did not answer within three seconds, which
-        logs a warning.
+        **Checkpoints.** From a checkpoint, the subscription catches up by scanning the partition. You can save one
+        before any event has come. Resuming from it may repeat versions up to `after` in two cases: that version did not
+        exist yet, or the partition did not answer within three seconds, which logs a warning.
 
         >>> result = store.append("order-4", [NewEvent("OrderPlaced", b"{}"), NewEvent("OrderPaid", b"")])
         >>> with store.subscribe_stream("order-4", after=1) as subscription:
@@ -780,13 +783,15 @@ class Store:
         before they are settled, the iterator raises `EventsDeleted` until the group is reset; with `skip_expired` it
         logs a warning and continues.
 
-        Rebalancing gives equal shares with few moves. A member that gives up a partition waits up to five seconds for
-        its events in flight. A member holds a window of 1,024 unsettled events and 4 MiB for each partition. While that
+        **Rebalancing** gives equal shares with few moves. A member that gives up a partition waits up to five seconds
+        for its events in flight.
+
+        **Backpressure.** A member holds a window of 1,024 unsettled events and 4 MiB for each partition. While that
         window is full, the partition delivers nothing new, and the member logs why.
 
-        Rewind finds an event that crashes its consumer in the exception's traceback, or by delivering the suspects
-        alone after the restart, so that only the failing event uses up attempts. Ctrl-C, `SystemExit` and cancellation
-        count as no failure: they close the group, and the event in progress comes again.
+        **Poison events.** Rewind finds an event that crashes its consumer in the exception's traceback, or by
+        delivering the suspects alone after the restart, so that only the failing event uses up attempts. Ctrl-C,
+        `SystemExit` and cancellation count as no failure: they close the group, and the event in progress comes again.
 
         >>> placed = store.append("order-1", NewEvent("OrderPlaced", b"{}"))
         >>> with store.group("mailer") as group:

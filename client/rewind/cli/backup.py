@@ -166,14 +166,17 @@ def run(
     the next run without --full resumes an interrupted full backup.
 
     A run reads from followers where possible, and touches only its own cluster's folder. A recovery point has no event
-    without its causes. Damage or a new key starts a new chain. If a full backup does not fit, each run tries it again,
-    warns, and continues the previous chain; raise --full-every to avoid that load. To remove deleted data, use
+    without its causes.
+
+    Chains: Damage or a new key starts a new chain. If a full backup does not fit, each run tries it again, warns, and
+    continues the previous chain; raise --full-every to avoid that load. To remove deleted data, use
     `rewind backup purge` rather than --full --keep 0s, because only a purge waits for the nodes and checks the result.
 
-    With credentials, a run needs a backup key or --no-encryption. To start encrypting, just give a key. New chains use
-    the key file's first secret. --every rereads that file for each run, but needs a restart for new credentials.
+    Encryption: With credentials, a run needs a backup key or --no-encryption. To start encrypting, just give a key. New
+    chains use the key file's first secret. --every rereads that file for each run, but needs a restart for new
+    credentials.
 
-    Each recovery point is a file. Stay under 300,000, which is a run every 10 seconds for 28 days. If short-lived
+    Size: Each recovery point is a file. Stay under 300,000, which is a run every 10 seconds for 28 days. If short-lived
     programs write, a deletion or expiry can add 170 KB for each partition to an increment, because it logs the last
     4,096 sessions. Programs that keep one store open avoid this.
 

@@ -64,6 +64,9 @@ def support_bundle(options: Options, file: str) -> int:
     of nodes and the names of contexts, groups and users, but no key, token or event. If a node does not answer, the
     file is written with the rest, and the exit code is 1. With - as FILE, the archive goes to standard output.
 
+    In a secure cluster, the command needs an administrator's credentials. It asks the HTTP port of a silent node for
+    the metrics, without a token. Begin with summary.json in the archive; nodes/ has each status.json and metrics.txt.
+
     JSON keys: file, answered (the nodes that gave their status), missing (a line for each gap).
     """
     if file == STANDARD_OUTPUT and options.as_json:

@@ -23,7 +23,8 @@ placement is pinned or cannot be better. `work` lines never count, and these are
 - A node *waits much for its disk* if its waits for reads added up to 30 s in the last minute.
 - A disk is *much slower* if for about ten seconds its commits took at least 50 ms, and five times as long as those of
   most nodes. The node then also sends subscribers and backups elsewhere, but not reads with `consistency="any"`. There
-  is no note if most disks are slow, if the partition is hot or has one replica, or if too few nodes are upgraded.
+  is no note if most disks are slow, if a hot partition is the cause, if partitions have one replica, or if too few
+  nodes are upgraded.
 - A link is *much slower* if for about ten seconds its round trips to most nodes took 50 ms longer than their shortest,
   and most others had under half that delay. An idle cluster may need 250 ms. Subscribers leave the replicas that lag.
 

@@ -118,7 +118,9 @@ class Codec(Generic[E]):
     `msgspec.Meta` cannot constrain an ID type. In a pydantic model, the type needs `__get_pydantic_core_schema__`.
 
     **Tags** are made of texts, integers, UUIDs, enums or dates. They are compared as text, so convert a `datetime` to
-    UTC. An ID type's tag has the plain value, whatever its `__str__` or `__repr__` returns, and a query must spell it
+    UTC.
+
+    **An ID type's tag** has the plain value, whatever its `__str__` or `__repr__` returns, and a query must spell it
     so. The tag is made with `str` only in a pydantic model, and for a subclass of `UUID` in a field that is declared as
     `UUID` or `Any`. So changing that annotation to the subclass can change the tags of new events: keep the annotation,
     or query both spellings.
@@ -245,10 +247,11 @@ class Codec(Generic[E]):
         types, and the fields of its result are not checked. If it raises, the event fails as before. The logger
         `rewind.app` notes the first repair of each stored name at INFO.
 
-        That logger also warns once for each class whose validator or `__post_init__` changes a stored value, whose
-        added field has a varying default, or which refuses a past time, as `FutureDatetime` does. To find out, the
-        codec encodes each event again, so classes without such code are read faster. It cannot see a default that is
-        computed at import, or a validator that asks a database or compares plain numbers with the clock.
+        **Validators and defaults.** The same logger warns once for each class whose validator or `__post_init__`
+        changes a stored value, whose added field has a varying default, or which refuses a past time, as
+        `FutureDatetime` does. To find out, the codec encodes each event again, so classes without such code are read
+        faster. It cannot see a default that is computed at import, or a validator that asks a database or compares
+        plain numbers with the clock.
         """
         name = event.type
         if (decoder := self._decoders.get(name)) is None:

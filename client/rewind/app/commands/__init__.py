@@ -43,10 +43,11 @@ class Commands(Generic[S, E]):
     Give the same `propagate` in each process that sets timers, fires them or runs a reactor. List no personal data
     there, because an erasure does not reach the copies, such as those in `$timers` events.
 
-    The cache drops a state at the first command after five minutes without use, and the least recently used states when
-    it is full, by default at 32 MiB. A stream's entry also holds its command IDs, in 25 bytes each, so 1.3 million fit.
-    One entry that exceeds the whole cache is kept in addition. States are pickled, so each caller gets a copy: compare
-    them with `==`. States that cannot be pickled, and those of queries, are not cached.
+    **The cache** keeps a state for five minutes after its last use; the next command on any stream then drops it. A
+    full cache, by default 32 MiB, drops the least recently used states. A stream's entry also holds its command IDs, in
+    25 bytes each, so 1.3 million fit. One entry that exceeds the whole cache is kept in addition. States are pickled,
+    so each caller gets a copy: compare them with `==`. States that cannot be pickled, and those of queries, are not
+    cached.
     """
 
     def __init__(
@@ -109,20 +110,20 @@ class Commands(Generic[S, E]):
         `UndecodableEvent`, `EventsDeleted`, and the errors of a store's `read` and `append`. After `OutcomeUnknown`,
         repeat the call with the same `id`. Without one, a repetition may write the events twice.
 
-        If the stream was used within the last second, a command costs one append. Otherwise, and with `expected`, it
-        first reads the new events with `consistency="leader"`. A decision without events is confirmed by a linearizable
-        read, so results, refusals and no-ops are all linearizable. Between processes, the winner of a conflict goes on
-        from its cache, while the loser must read and decide again.
+        **With `expected`**, a changed stream raises before `decide` is called, and nothing is retried. The `id` is
+        looked up first, so a repeated request has no conflict with itself. Erasures and deletions count as changes, but
+        a form that edits only timers is unguarded. Take the version from an outcome, from `load`, or from a projection
+        that stores the version of every event and skips no type. Otherwise a stream that ends with a skipped event
+        conflicts forever.
 
-        With `expected`, a changed stream raises before `decide` is called, and nothing is retried. The `id` is looked
-        up first, so a repeated request has no conflict with itself. Erasures and deletions count as changes, but a form
-        that edits only timers is unguarded. Take the version from an outcome, from `load`, or from a projection that
-        stores the version of every event and skips no type. Otherwise a stream that ends with a skipped event conflicts
-        forever.
+        **The timeout** includes the wait for this process's earlier commands on the stream. It can be about a second
+        late, and never interrupts your functions. If it ends during a fold, a retry continues from the cached partial
+        state. The fold of a state that cannot be cached runs to its end.
 
-        `timeout` includes the wait for this process's earlier commands on the stream. It can be about a second late,
-        and never interrupts your functions. If it ends during a fold, a retry continues from the cached partial state.
-        The fold of a state that cannot be cached runs to its end.
+        **Costs.** If the stream was used within the last second, a command costs one append. Otherwise, and with
+        `expected`, it first reads the new events with `consistency="leader"`. A decision without events is confirmed by
+        a linearizable read, so results, refusals and no-ops are all linearizable. Between processes, the winner of a
+        conflict goes on from its cache, while the loser must read and decide again.
         """
         command = self._executor.execute([stream], on_state(decide), id, metadata, timeout, expected=expected)
         return run_blocking(_with_advice(command, id))[0]
@@ -179,14 +180,16 @@ class Commands(Generic[S, E]):
         and `UndecodableEvent` if an event cannot be read, with or without its fields, or would still be read with one
         of them. It is not atomic: after any other error, repeat the call.
 
-        When it returns, no reader of this codec gets a declared field from the person's events.
+        When it returns, no reader of this codec gets a declared field from the person's events. The guide
+        `docs/develop/forgetting.md` has the steps, and lists the events that the call cannot find.
 
         **Fields.** Name them by their attributes; the codec finds their aliases. Two fields of one event can have
         different owners. A path does not reach each value of a dictionary, so name the key, as in
-        `contacts.home.email`, or the whole field. If a validator or `repair` moves a key into a personal field, list
-        that key under the stored name. Such a key also counts as the attribute of that name, so if a function in `old`
-        fills that attribute with something else, give its class an entry, which may be `{}`. One event can lose at most
-        64 keys and tags.
+        `contacts.home.email`, or the whole field.
+
+        **Converted keys.** If a validator or `repair` moves a key into a personal field, list that key under the stored
+        name. Such a key also counts as the attribute of that name, so if a function in `old` fills that attribute with
+        something else, give its class an entry, which may be `{}`. One event can lose at most 64 keys and tags.
 
         **Owners.** An event belongs to the person in its owner's field, which may hold a collection of IDs. If the
         codec skips an event, its JSON decides, or else its tags. If the class lacks the owner, the stream's earlier and

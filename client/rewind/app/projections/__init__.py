@@ -36,9 +36,11 @@ class Projection(InThread, Generic[T, E]):
     the database are logged, kept in `error`, and retried.
 
     **Transactions.** With SQLAlchemy, on SQLite or PostgreSQL, `tx` is a `Connection` or a `Session`. To undo one
-    statement, use a savepoint. An append is divided only if one of its events fails, or if it has more than `batch`
-    events in a single stream. If `begin` always returns the same connection, as with `StaticPool`, projections take
-    turns on it. Your own transactions do not, so use that connection only while no batch is running.
+    statement, use a savepoint. A batch holds whole appends, so readers do not see half of a transfer. An append is
+    divided only if one of its events fails, or if it has more than `batch` events in a single stream.
+
+    If `begin` always returns the same connection, as with `StaticPool`, projections take turns on it. Your own
+    transactions do not, so use that connection only while no batch is running.
 
     In psycopg's pipeline mode, a failure is still reported at its event. But a handler gets no `rowcount`, and can
     catch a statement's error only around a savepoint. Waiting over two seconds for the checkpoint's lock then counts as

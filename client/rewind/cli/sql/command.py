@@ -49,32 +49,36 @@ def sql(
     `describe events` lists the columns. The query runs on this machine. WHERE filters the events after they were read,
     so use the options to read fewer. For repeated questions, query a copy from `rewind export --parquet`.
 
-    --stream and --tag use an index, and a plain LIMIT stops early. --after and --until search by the time of the
-    append, though later events are still scanned for tombstones. --types and --prefix save the transfer, but the nodes
-    may still scan.
+    Reading less: --stream and --tag use an index, and a plain LIMIT stops early. --after and --until search by the time
+    of the append, though later events are still scanned for tombstones. --types and --prefix save the transfer, but the
+    nodes may still scan.
 
-    QUERY may have several statements, and may read and write your files. The last result is printed; a mere count, as
-    of COPY, goes to standard error. All statements see the events up to the moment when `events` is first read, which
-    needs the leaders of all partitions. A query of files alone needs no cluster. If a stream is deleted during the
-    query, the command warns you to repeat it.
+    Statements: QUERY may have several statements, and may read and write your files. The last result is printed; a mere
+    count, as of COPY, goes to standard error. All statements see the events up to the moment when `events` is first
+    read, which needs the leaders of all partitions. A query of files alone needs no cluster. If a stream is deleted
+    during the query, the command warns you to repeat it.
 
-    Data with a byte order mark, NaN or a Latin-1 letter is not JSON, so a sum over `data` leaves it out. Queries and
-    exports warn of such events; find them with `where octet_length(data_bytes) > 0`. The operator ->> rounds fractions
-    to doubles. The exact way is `json_transform(data, '{"amount":"DECIMAL(38,18)"}').amount`.
+    Invalid JSON: Data with a byte order mark, NaN or a Latin-1 letter is not JSON, so a sum over `data` leaves it out.
+    Queries and exports warn of such events; find them with `where octet_length(data_bytes) > 0`.
 
-    --json prints an object for each row, and rounds fractions within JSON; `data::varchar` is the stored text. In whole
-    columns of --json and --csv, times with a zone are ISO 8601 in UTC, BLOBs are base64, UBIGINTs are text, and
-    non-finite numbers are null. Within a list or struct, times and bytes have DuckDB's spelling, such as 2026-01-01
-    09:00:00+00, and a `timestamp` is a number that JavaScript rounds, so convert it, as in `list(timestamp::varchar)`.
+    Exact numbers: The operator ->> rounds fractions to doubles. The exact way is
+    `json_transform(data, '{"amount":"DECIMAL(38,18)"}').amount`.
 
-    --csv puts ' before text that a spreadsheet would run as a formula, also after a semicolon, tab or line end within a
-    value. Numbers stay as they are, and a spreadsheet may still read 007 as one. COPY writes exact values, without that
-    protection.
+    JSON output: --json prints an object for each row, and rounds fractions within JSON; `data::varchar` is the stored
+    text. In whole columns of --json and --csv, times with a zone are ISO 8601 in UTC, BLOBs are base64, UBIGINTs are
+    text, and non-finite numbers are null. Within a list or struct, times and bytes have DuckDB's spelling, such as
+    2026-01-01 09:00:00+00, and a `timestamp` is a number that JavaScript rounds, so convert it, as in
+    `list(timestamp::varchar)`.
 
-    DuckDB may use 1 GiB; begin with `set memory_limit = '4GiB';` for more. Beyond that, some large sorts fail, and
-    other work spills into a private directory in TMPDIR, which only `kill -9` leaves behind. Extensions are never
-    installed automatically. The exit code is 1 after invalid SQL, a failed scan or exhausted memory, and 130 after
-    Ctrl-C or `kill`.
+    CSV output: --csv puts ' before text that a spreadsheet would run as a formula, also after a semicolon, tab or line
+    end within a value. Numbers stay as they are, and a spreadsheet may still read 007 as one. COPY writes exact values,
+    without that protection.
+
+    Memory: DuckDB may use 1 GiB; begin with `set memory_limit = '4GiB';` for more. Beyond that, some large sorts fail,
+    and other work spills into a private directory in TMPDIR, which only `kill -9` leaves behind.
+
+    Extensions are never installed automatically. The exit code is 1 after invalid SQL, a failed scan or exhausted
+    memory, and 130 after Ctrl-C or `kill`.
     """
     if as_csv and options.as_json:
         raise click.UsageError("give --csv or --json, not both")

@@ -18,7 +18,8 @@ majority then loses its logs, the group is lost, as it would be just after the m
 Joint consensus lasts for one commit, or in partition 0 for a tenth of a second. A leader that is being removed
 transfers leadership meanwhile, and its successor waits up to a second to learn which voters respond. If the old leader
 is elected again, it ends joint consensus itself and steps down. The group returns to the old voters if a new one
-becomes unresponsive or its disk is full, unless the new voters still tolerate more failures.
+becomes unresponsive or an added replica's disk is full, unless the new voters still tolerate more failures or an added
+replica leads.
 """
 
 from collections.abc import Collection

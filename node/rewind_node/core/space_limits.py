@@ -1,7 +1,7 @@
 """The limits on the entries that a follower stores while its disk is short of space.
 
-A leader refuses appends only once a majority is below the reserve, so a single follower must stop by itself. It stops
-in three steps, and each leaves room for the entries that can free space:
+A leader refuses appends only once no majority has room, so a single follower must stop by itself. It stops in three
+steps, and each leaves room for the entries that can free space:
 
 1. It refuses appended events, and still stores deletions and all other records.
 2. With the reserve exhausted, it refuses all records of the data partitions.

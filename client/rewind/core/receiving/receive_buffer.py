@@ -17,7 +17,8 @@ arrives or all partitions are complete. Its range counts as consumed meanwhile, 
 window. If the incomplete partitions make no progress for `HOLD_US`, the event is released, so that one failing
 partition does not block the others.
 
-A released event comes with `caught_up` false, which turns true later. After either, no event is held back again.
+A released event comes with `caught_up` false, which turns true later. No further event is held back until an incomplete
+partition makes progress, and none at all once `caught_up` has been true.
 """
 
 from abc import ABC, abstractmethod

@@ -6,8 +6,9 @@ Ordered readers and backups ask for them with `Cut`. A *round* resolves one time
 2. Each partition runs a read-index round. Its heartbeats carry the timestamp, and followers store it before they reply.
 3. A partition is resolved when a majority has replied, the noted index is applied, and the timestamp is on this disk.
 
-A later leader needs a vote from that majority, and votes carry the clock, so it stamps higher too. A later membership
-change carries the clock to a majority of the new voters, which store it together with that entry.
+A later leader needs a vote from that majority, and votes carry the clock, so it stamps higher too. A membership change
+up to the noted index is committed before the answer. A later membership change carries the clock to a majority of the
+new voters, which store it together with that entry.
 """
 
 from collections.abc import Iterable

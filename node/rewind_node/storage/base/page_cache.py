@@ -14,7 +14,8 @@ attempts only page numbers and keys are kept, so repeated work sees new deletion
 
 `posix_fadvise` reports no completion, so a page that has come and gone looks as if it were on its way, and requests are
 repeated. `cachestat` could tell the two apart, but needs Linux 6.5. If no page comes for a second, predictions are
-suspended for 4 s, then 16 s, and so on.
+suspended for 4 s, then 16 s, and so on. If the disk hangs, the next lookup then blocks, so other nodes take over the
+leaderships.
 
 A stream's read awaits its index blocks and then its records, and a read by tags with few matches waits for more. A scan
 of the log first requests the index row of its next read, because the log's pages would fill the disk's queue. The

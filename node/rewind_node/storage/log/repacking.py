@@ -4,8 +4,9 @@ Compaction overwrites only the entries that it changes. One that shrinks then le
 grows may split the page. This module measures that *waste*, and has the engine rewrite a range of rows into full pages
 once that is worth the copy. Repacking changes no row, so it may be left out or interrupted at any point.
 
-A range is also repacked if splits have added four pages, or if less than five disk reserves are free. The engine reads
-it back, and undoes everything if a corrupt key has misdirected a write.
+A range that wastes at least four pages is repacked if that is an eighth of it, if splits have added four pages, or if
+less than five disk reserves are free. The engine reads it back, and undoes everything if a corrupt key has misdirected
+a write.
 """
 
 from collections.abc import Callable, Iterator, Sequence

@@ -289,6 +289,7 @@ def test_a_single_node_s_file_shrinks_by_a_backup_and_a_restore(make_cluster, mo
 
     (repository := tmp_path / "backups").mkdir()
     assert command("--servers", cluster.servers, "--timeout", WAIT_MAX_S, "backup", "run", repository).code == 0
+    assert command("backup", "verify", repository).code == 0
     cluster.stop()
     shutil.move(node.directory / "shard-0", tmp_path / "kept")
     run_script(f"rewind-node restore {repository} --data-dir {node.directory}")

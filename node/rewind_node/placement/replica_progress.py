@@ -105,14 +105,23 @@ def has_space(state: State, replica: Replica) -> bool:
     return not state.peers.full or _has_majority_without(state, replica, state.peers.full)
 
 
-def followers_allow(state: State, replica: Replica, allows: Callable[[DiskSpace], bool]) -> bool:
-    """Return whether enough followers for a majority have reported disk space that `allows` a write.
+def reserve_follower_space(state: State, replica: Replica, size: int, allows: Callable[[DiskSpace], bool]) -> bool:
+    """Return whether a majority has disk space that `allows` a write, and then count its size until the next reports.
 
     The leader must decide this. If the followers refused the entry, no deletion behind it could commit.
     """
-    spaces = {node: report.status.space for node, report in state.peers.reports.items()}
-    full = {node for node, space in spaces.items() if space and not allows(DiskSpace(*space))}
-    return _has_majority_without(state, replica, full)
+    nodes = {member.node for member in replica.raft.membership.members.values()}
+    reports = {node: state.peers.reports[node] for node in nodes if node in state.peers.reports}
+    full = {
+        node
+        for node, report in reports.items()
+        if (space := report.status.space)
+        and not allows(DiskSpace(space.free_bytes, space.reserve_bytes).without(report.reserved_bytes))
+    }
+    if has_room := _has_majority_without(state, replica, full):
+        for report in reports.values():
+            report.reserved_bytes += size
+    return has_room
 
 
 def _has_majority_without(state: State, replica: Replica, full_nodes: Collection[str]) -> bool:

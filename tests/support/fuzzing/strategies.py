@@ -30,6 +30,7 @@ from rewind_cluster.protocol.peer_messages import (
     MembersReport,
     MovedReport,
     ReplicaReport,
+    SpaceReport,
     WriteCount,
 )
 from rewind_cluster.protocol.ranges import CutRow
@@ -210,6 +211,7 @@ FITTING: dict[Any, st.SearchStrategy[Any]] = {  # valid values for each field ty
     | st.builds(
         ActivityReport, NUMBERS, NUMBERS, st.dictionaries(WORDS, NUMBERS, max_size=3), NUMBERS, NUMBERS, NUMBERS
     ),
+    SpaceReport | None: st.none() | st.builds(SpaceReport, NUMBERS, NUMBERS),
     DeletionsReport | None: st.none() | DELETIONS_REPORTS,
     BackupProblemReport | None: st.none() | st.builds(BackupProblemReport, WORDS, NUMBERS, WORDS),
 }

@@ -4,7 +4,6 @@ TypeScript's way is tested in `client/typescript/test/`.
 """
 
 import pickle
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -14,6 +13,7 @@ from uuid import UUID, uuid4, uuid5
 
 import pytest
 from manual import block, block_names
+from waiting import until
 
 import rewind
 from rewind import ANY, NO_STREAM, Condition, Match, NewEvent, OutcomeUnknown
@@ -118,13 +118,6 @@ def repeat(way, store, connect):
     except rewind.RewindError as error:
         result = type(error)
     return result, payments(store)
-
-
-def until(condition):
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def test_no_way_that_the_manual_shows_is_without_a_test():

@@ -4,12 +4,12 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import psutil
 import pytest
 from stores.server_processes import Processes, free_ports, listens
+from waiting import until
 
 from rewind.bench.fleet import BenchError
 
@@ -71,10 +71,8 @@ def test_servers_end_with_the_comparison_even_if_it_is_killed(tmp_path: Path) ->
     with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as parent:
         assert parent.stdout is not None
         server = psutil.Process(int(parent.stdout.readline()))
-        give_up = time.monotonic() + 30
         # setpriv sets the parent-death signal, and then execs the server.
-        while "setpriv" in server.name() and time.monotonic() < give_up:
-            time.sleep(0.01)
+        until(lambda: "setpriv" not in server.name())
 
         os.kill(parent.pid, signal.SIGKILL)
 

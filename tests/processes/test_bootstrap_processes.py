@@ -5,8 +5,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
-from real_nodes.cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster
 from real_nodes.program import RealProgram, flags_of
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -23,7 +24,7 @@ def cluster_ids(cluster: RealCluster) -> set[str | None]:
 def wait_waiting(cluster: RealCluster, number: int) -> None:
     """Wait until a node says that it waits for the others: it is up and has not bootstrapped."""
     node = cluster.nodes[number]
-    eventually(
+    until(
         lambda: "waiting to bootstrap or join" in (readiness_problem(node) or ""),
         f"{node.name} waits for the other seeds",
     )
@@ -49,12 +50,12 @@ def test_seeds_bootstrap_one_cluster_though_each_is_killed_and_restarted_on_the_
 
     # The last seed completes the set. The bootstrapping node dies as soon as any node knows of a cluster.
     cluster.start_node(cluster.nodes[order[2]])
-    eventually(lambda: cluster_ids(cluster) - {None} != set(), "a cluster is bootstrapped")
+    until(lambda: cluster_ids(cluster) - {None} != set(), "a cluster is bootstrapped")
     cluster.kill(cluster.nodes[0])
     cluster.start_node(cluster.nodes[0])
     cluster.wait_serving()
 
-    eventually(lambda: None not in cluster_ids(cluster), "every node knows its cluster")
+    until(lambda: None not in cluster_ids(cluster), "every node knows its cluster")
     assert len(cluster_ids(cluster)) == 1
     with rewind.connect(cluster.url) as store:
         assert store.append("order-1", NewEvent("OrderPlaced", b"")).version == 1
@@ -69,7 +70,7 @@ def test_a_wiped_seed_bootstraps_nothing_and_is_filled_by_the_others(cluster: Re
         shutil.rmtree(wiped.directory)
 
         cluster.start_node(wiped)
-        eventually(lambda: has_all_replicas(cluster, wiped), "the wiped node has its replicas again")
+        until(lambda: has_all_replicas(cluster, wiped), "the wiped node has its replicas again")
         result = store.append("order-1", NewEvent("OrderPaid", b""))
 
     assert result.version == 2
@@ -85,7 +86,7 @@ def test_a_late_fourth_node_joins_and_leads_clients_to_the_others(
     seeds = ",".join(node.peer_address for node in cluster.nodes)
 
     late = start_program(*flags_of(base, tmp_path / "n4", name="n4", seeds=seeds, partitions="3"))
-    eventually(
+    until(
         lambda: (
             {"n4": "up"}.items()
             <= {row["name"]: row["state"] for row in (cluster.status() or {"nodes": []})["nodes"]}.items()
@@ -98,7 +99,7 @@ def test_a_late_fourth_node_joins_and_leads_clients_to_the_others(
         result = store.append("order-1", NewEvent("OrderPlaced", b""))
 
     assert result.version == 1
-    eventually(
+    until(
         lambda: any(
             (row["node"], row["role"]) == ("n4", "learner")
             for row in (cluster.status() or {"partitions": [{"replicas": []}]})["partitions"][0]["replicas"]
@@ -128,7 +129,7 @@ def test_a_sole_seed_that_bootstraps_on_a_new_disk_gives_that_up_when_its_cluste
     nodes = [start(number) for number in (1, 2, 3)]
     with rewind.connect(f"rewind://127.0.0.1:{base}", timeout=60) as store:
         store.append("order-1", NewEvent("OrderPlaced", b""))
-        eventually(has_grown, "the cluster has grown")
+        until(has_grown, "the cluster has grown")
     for node in nodes:
         node.kill()
     shutil.rmtree(tmp_path / "n1")
@@ -137,6 +138,6 @@ def test_a_sole_seed_that_bootstraps_on_a_new_disk_gives_that_up_when_its_cluste
 
     start(2), start(3)
 
-    eventually(lambda: seed.output.count("joined a cluster") == 2, "the seed joins its cluster")
+    until(lambda: seed.output.count("joined a cluster") == 2, "the seed joins its cluster")
     with rewind.connect(f"rewind://127.0.0.1:{base}", timeout=60) as store:
         assert [event.type for event in store.read("order-1")] == ["OrderPlaced"]

@@ -5,7 +5,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import click
@@ -18,6 +18,7 @@ from chaos.network import Network
 from chaos.plan import scripted
 from chaos.plants import PLANTS
 from chaos.run import play
+from waiting import until
 
 from rewind_node.tools.local.parent_death import dying_with_this_process
 
@@ -197,15 +198,8 @@ def begin_run(temporary: Path, log: Path) -> "subprocess.Popen[bytes]":
     environment = os.environ | {"TMPDIR": str(temporary), "PYTHONPATH": os.pathsep.join(filter(None, paths))}
     with log.open("wb") as file:
         process = subprocess.Popen(dying_with_this_process(command), stdout=file, stderr=file, env=environment)
-    until(lambda: " hangs" in log.read_text(), log.read_text)
+    until(lambda: " hangs" in log.read_text(), lambda: f"the run hangs; its log is:\n{log.read_text()}")
     return process
-
-
-def until(condition: Callable[[], bool], complaint: Callable[[], str]) -> None:
-    give_up = time.monotonic() + WAIT_MAX_S
-    while not condition():
-        assert time.monotonic() < give_up, complaint()
-        time.sleep(0.05)
 
 
 def left_of(pid: int, temporary: Path) -> list[str]:
@@ -227,7 +221,7 @@ def test_a_terminated_run_leaves_nothing_behind(tmp_path: Path) -> None:
     process.wait(WAIT_MAX_S)
 
     assert before
-    until(lambda: left_of(process.pid, temporary) == [], lambda: str(left_of(process.pid, temporary)))
+    until(lambda: left_of(process.pid, temporary) == [], lambda: f"{left_of(process.pid, temporary)} are gone")
 
 
 def test_the_next_run_removes_the_leftovers_of_a_killed_one(tmp_path: Path) -> None:

@@ -5,8 +5,9 @@ from collections.abc import Callable
 
 import pytest
 from raw_protocol.sockets import RawClient
-from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
+from real_nodes.cluster import WAIT_MAX_S, RealCluster
 from real_nodes.recorded import Record, RecordedStore
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -90,9 +91,9 @@ def test_a_flipped_bit_is_never_served_and_is_repaired_from_a_peer(cluster: Real
     cluster.wait_ready()
     read_until_whole(damaged, stream)
 
-    eventually(lambda: "a replica has been repaired" in damaged.log_file.read_text(), "the log reports the repair")
+    until(lambda: "a replica has been repaired" in damaged.log_file.read_text(), "the log reports the repair")
     assert "a replica is damaged and under quarantine" in damaged.log_file.read_text()
-    eventually(lambda: "quarantined" not in str(cluster.status()), "nobody is under quarantine any more")
+    until(lambda: "quarantined" not in str(cluster.status()), "nobody is under quarantine any more")
     cluster.wait_synced()
     cluster.stop()
     assert cluster.check(record) == []
@@ -108,7 +109,7 @@ def test_a_damaged_replica_without_peers_never_serves_corrupt_data(
 
     assert flip(node, data_of(EVENTS // 2)) >= 1
     cluster.start_node(node)
-    eventually(lambda: cluster.status_of(node) is not None, "the node answers")
+    until(lambda: cluster.status_of(node) is not None, "the node answers")
     seen: list[bytes] = []
     with rewind.connect(cluster.url, timeout=20) as store, pytest.raises(rewind.DeadlineExceeded):
         seen.extend(event.data for event in store.read(stream, timeout=2))

@@ -19,13 +19,14 @@ from long_runs import long_only
 from manual import block
 from node_storage.searching import files_with
 from real_nodes.append_load import append_load
-from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
+from real_nodes.cluster import WAIT_MAX_S, RealCluster
 from real_nodes.keyed_cluster import command
 from real_nodes.last_release import last_release
 from real_nodes.program import flags_of
 from real_nodes.recorded import Record, RecordedStore
 from real_nodes.runbook import give_up_data
 from real_nodes.shell import run_script
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -46,9 +47,7 @@ class Filler:
         """Leave only `left_bytes` free, and wait until the nodes have noticed."""
         self.write(nodes, left_bytes)
         for node in nodes:
-            eventually(
-                lambda node=node: "disk space" in (readiness_problem(node) or ""), f"{node.name} sees its disk full"
-            )
+            until(lambda node=node: "disk space" in (readiness_problem(node) or ""), f"{node.name} sees its disk full")
 
     @staticmethod
     def write(nodes: Iterable[LocalNode], left_bytes: int = LEFT_BYTES) -> None:
@@ -63,7 +62,7 @@ class Filler:
         for node in nodes:
             (node.directory / "filler").unlink()
         for node in nodes:
-            eventually(lambda node=node: readiness_problem(node) is None, f"{node.name} serves again")
+            until(lambda node=node: readiness_problem(node) is None, f"{node.name} serves again")
 
 
 @pytest.fixture
@@ -125,7 +124,7 @@ def test_one_full_disk_of_three_stops_no_appends(full_cluster: RealCluster, role
         filler.fill([full])
         result = store.append(stream, NewEvent("Happened", b""), timeout=WAIT_MAX_S)
         append(store, 20)
-        eventually(lambda: full.name not in cluster.leaders().values(), "the full node leads nothing any more")
+        until(lambda: full.name not in cluster.leaders().values(), "the full node leads nothing any more")
         filler.free([full])
         append(store, 20)
 
@@ -148,7 +147,7 @@ async def test_a_disk_that_the_node_s_own_log_fills_refuses_in_time_and_loses_no
     cluster.kill_all()
     for node in cluster.nodes:
         cluster.start_node(node)
-    eventually(lambda: None not in cluster.leaders().values(), "a leader is elected on full disks")
+    until(lambda: None not in cluster.leaders().values(), "a leader is elected on full disks")
     with rewind.connect(cluster.url, timeout=WAIT_MAX_S) as opened:
         store = RecordedStore(opened, record)
         streams = {part.stream for append in record.history.appends if append.places for part in append.parts}
@@ -178,7 +177,7 @@ def test_reads_go_on_after_a_restart_on_full_disks_though_an_append_was_in_fligh
     # Without the third node nobody but the old leader, whose log is the longest, can be elected.
     for node in (leader, followers[0]):
         cluster.start_node(node)
-    eventually(lambda: cluster.leaders().get(1) == leader.name, "the old leader is elected again")
+    until(lambda: cluster.leaders().get(1) == leader.name, "the old leader is elected again")
     with rewind.connect(cluster.url) as store:
         events = [event.data for event in store.read(stream, timeout=WAIT_MAX_S)]
 
@@ -198,7 +197,7 @@ def test_a_disk_that_fills_during_a_defragmentation_refuses_no_append_before_it_
         store.append("doomed", NewEvent("Happened", b""))
         store.delete_stream("doomed")
         # The reads keep the throttle in force, so that the copy cannot finish.
-        eventually(lambda: bool(store.version("large") and draft_bytes(node)), "a part of the data is copied")
+        until(lambda: bool(store.version("large") and draft_bytes(node)), "a part of the data is copied")
 
         with suppress(rewind.StorageFull):
             while True:
@@ -251,7 +250,7 @@ def fill_and_delete(cluster):
 
 
 def names_section(cluster, title):
-    eventually(lambda: title in str(cluster.status()), f"the status names {title!r}")
+    until(lambda: title in str(cluster.status()), f"the status names {title!r}")
 
 
 def check_gone(cluster, count):
@@ -269,7 +268,7 @@ def test_new_data_directories_help_a_node_that_is_full_and_behind_and_shrink_the
     count = fill_and_delete(cluster)
 
     names_section(cluster, "A full node is behind")
-    eventually(lambda: not any(map(readiness_problem, large)), "the others have room")
+    until(lambda: not any(map(readiness_problem, large)), "the others have room")
     give_up_data(cluster, small)
     names_section(cluster, "Shrinking a file without room")
     for node in large:

@@ -11,8 +11,9 @@ from urllib.error import HTTPError
 
 import pytest
 from real_nodes.append_load import append_load
-from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
+from real_nodes.cluster import WAIT_MAX_S, RealCluster
 from real_nodes.recorded import Record
+from waiting import until
 
 from rewind_node.exits import RemovedNodeError
 from rewind_node.tools.local.demo import free_port_base
@@ -50,7 +51,7 @@ def replace_disk(cluster: RealCluster, node: LocalNode) -> None:
 
 def wait_filled(cluster: RealCluster, node: LocalNode) -> None:
     """Wait until a new node has its share, and each partition three replicas on nodes that are up."""
-    eventually(lambda: _is_filled(cluster, node), f"{node.name} has its share of the replicas")
+    until(lambda: _is_filled(cluster, node), f"{node.name} has its share of the replicas")
 
 
 def _is_filled(cluster: RealCluster, node: LocalNode) -> bool:
@@ -125,11 +126,11 @@ def test_a_removed_node_waits_on_request_and_only_a_killed_one_fails_the_probe_f
     for is_restarted in (False, True):
         if is_restarted:
             cluster.start_node(fourth)
-        eventually(lambda: "removed this node" in (readiness_problem(fourth) or ""), "it says that it was removed")
+        until(lambda: "removed this node" in (readiness_problem(fourth) or ""), "it says that it was removed")
         assert probe(fourth, "/livez") == 200
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection(("127.0.0.1", fourth.port)).close()
         assert cluster.terminate(fourth) == 0
-    eventually(lambda: probe(first, "/readyz?peers") == probe(second, "/readyz") == 200, "no peer has vanished")
+    until(lambda: probe(first, "/readyz?peers") == probe(second, "/readyz") == 200, "no peer has vanished")
     cluster.kill(second)
-    eventually(lambda: (probe(first, "/readyz"), probe(first, "/readyz?peers")) == (200, 503), "a peer has vanished")
+    until(lambda: (probe(first, "/readyz"), probe(first, "/readyz?peers")) == (200, 503), "a peer has vanished")

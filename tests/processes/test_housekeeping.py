@@ -14,9 +14,10 @@ import psycopg
 import pytest
 from node_storage.searching import files_with
 from postgresql import postgresql_server
-from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
+from real_nodes.cluster import WAIT_MAX_S, RealCluster
 from real_nodes.keyed_cluster import command
 from real_nodes.program import flags_of
+from waiting import until
 
 import rewind
 from rewind_node.tools.local.demo import free_port_base
@@ -61,7 +62,7 @@ def check_goes_on(process, work):
     """Check that `work(name)` succeeds before, between and after two hangups of the process and its children."""
     for name in ("<first>", "<second>", "<third>"):
         is_done = work(name)
-        eventually(lambda: process.poll() is not None or is_done(), f"the work on {name} is done")  # noqa: B023 - at once
+        until(lambda: process.poll() is not None or is_done(), f"the work on {name} is done")  # noqa: B023 - at once
         assert process.poll() is None
         os.killpg(process.pid, signal.SIGHUP)
 

@@ -17,9 +17,10 @@ from node_storage.searching import files_with
 from power_cuts.recording_disk import recording_disk
 from power_cuts.states import LOSSES, ONLY_SYNCED, Files
 from power_cuts.trial import Trial, labels_in
-from real_nodes.cluster import WAIT_MAX_S, eventually
+from real_nodes.cluster import WAIT_MAX_S
 from real_nodes.keyed_cluster import command
 from real_nodes.last_release import last_release
+from waiting import until
 
 import rewind
 from rewind_cluster.raft.log import RaftLog
@@ -65,7 +66,7 @@ def test_three_nodes_keep_every_event_from_their_first_start_through_defragmenta
             admin = partial(succeed, "--servers", nodes.servers, "--timeout", WAIT_MAX_S)
             for compression in ("off", "zstd"):  # The defragmentation then compresses the first half.
                 admin("settings", "compression", compression)
-                eventually(partial(stores_name, is_compressed=compression == "zstd"), "the search finds the name")
+                until(partial(stores_name, is_compressed=compression == "zstd"), "the search finds the name")
                 trial.append(nodes, 10, (10, 3000, 30_000, 100_000), is_text=True)
             trial.append(nodes, 1, BEYOND_JOURNAL)
             store.erase("person", versions=rewind.ALL)

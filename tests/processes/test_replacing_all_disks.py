@@ -14,8 +14,9 @@ import click
 import pytest
 from long_runs import scaled
 from real_nodes.append_load import append_load
-from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
+from real_nodes.cluster import WAIT_MAX_S, RealCluster
 from real_nodes.recorded import Record
+from waiting import until
 
 from rewind_node.tools.local.local_cluster import LocalNode, fetch
 
@@ -36,7 +37,7 @@ def wait_for_readyz(_: RealCluster, node: LocalNode) -> None:
                 return True
         return False
 
-    eventually(is_ready, f"{node.name} is ready")
+    until(is_ready, f"{node.name} is ready")
 
 
 def wait_for_status(cluster: RealCluster, _: LocalNode) -> None:

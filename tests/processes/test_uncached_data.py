@@ -16,8 +16,9 @@ from threading import Event
 from urllib.request import urlopen
 
 import pytest
-from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
+from real_nodes.cluster import WAIT_MAX_S, RealCluster
 from stores.large.disks import create_image, mounted
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -59,13 +60,13 @@ def cold(tmp_path_factory):
     with mounted(image) as disk, RealCluster(disk, partitions=1, port_base=port_base) as cluster:
         cluster.serve()
         # Below its feature level, a new cluster stores large entries whole.
-        eventually(lambda: cluster.status()["level"] >= feature_levels.INLINE_BATCHES, "the cluster has its level")
+        until(lambda: cluster.status()["level"] >= feature_levels.INLINE_BATCHES, "the cluster has its level")
         fill(cluster)
     with mounted(image, READ_DELAY_S, 4) as disk, RealCluster(disk, partitions=1, port_base=port_base) as cluster:
         for node in cluster.nodes[:2]:
             cluster.start_node(node)
-        eventually(lambda: None not in cluster.leaders().values(), "the partition has a leader")
-        eventually(lambda: all(metric(node, "disk_waiters") == 0 for node in cluster.nodes[:2]), "the start is over")
+        until(lambda: None not in cluster.leaders().values(), "the partition has a leader")
+        until(lambda: all(metric(node, "disk_waiters") == 0 for node in cluster.nodes[:2]), "the start is over")
         yield cluster
 
 
@@ -122,7 +123,7 @@ def test_appends_to_old_streams_stall_neither_the_leader_nor_a_follower_s_checkp
         futures = [store.submit(name, NewEvent("Noted", b""), expected=1) for name in names]
         versions = {future.result().version for future in futures}
         # Each name is on a page of its own, which the leader reads at once, and a follower at its next checkpoint.
-        eventually(lambda: disk_reads(cold) - reads >= 1.8 * len(names), "the follower has looked the streams up")
+        until(lambda: disk_reads(cold) - reads >= 1.8 * len(names), "the follower has looked the streams up")
 
     assert versions == {2}
 
@@ -157,6 +158,6 @@ def test_a_follower_catches_up_on_old_entries_without_stalling_its_leader(cold, 
 
     with without_stalls(cold, store):
         cold.start_node(late)
-        eventually(lambda: file.stat().st_size > size + EVENTS // 3 * len(LARGE), "n3 has most of the events")
+        until(lambda: file.stat().st_size > size + EVENTS // 3 * len(LARGE), "n3 has most of the events")
         cold.wait_ready()
     cold.terminate(late)

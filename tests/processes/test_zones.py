@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 from real_nodes.append_load import append_load
-from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
+from real_nodes.cluster import WAIT_MAX_S, RealCluster
 from real_nodes.recorded import Record
+from waiting import until
 
 from rewind_node.tools.local.demo import free_port_base
 from rewind_node.tools.local.local_cluster import LocalNode
@@ -34,7 +35,7 @@ class ZonedCluster(RealCluster):
             found = [" ".join(sorted(each["node"] for each in row["replicas"])) for row in rows if not row["work"]]
             return sorted(found) == sorted(places)
 
-        eventually(is_placed, f"replicas are on {places}")
+        until(is_placed, f"replicas are on {places}")
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from real_nodes.cluster import eventually
+from waiting import until
 
 USER = "nobody" if os.geteuid() == 0 else None  # Both refuse to run as root.
 POOL_PORT = 6432
@@ -38,7 +38,7 @@ class Server:
         )
         with subprocess.Popen([program, "-q", settings], user=USER, cwd=self.directory) as process:
             try:
-                eventually((self.directory / f".s.PGSQL.{POOL_PORT}").exists, "PgBouncer listens")
+                until((self.directory / f".s.PGSQL.{POOL_PORT}").exists, "PgBouncer listens")
                 yield f"{self.url}&port={POOL_PORT}"
             finally:
                 process.kill()

@@ -16,10 +16,11 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
-from app_examples.domain import CODEC, LOG, logged, record, until
+from app_examples.domain import CODEC, LOG, logged, record
 from app_examples.uvicorn_server import Server
 from long_runs import scaled
 from manual import block
+from waiting import until
 
 import rewind
 from rewind.app import Projection, sqlite

@@ -18,8 +18,8 @@ from zoneinfo import ZoneInfo
 
 import psycopg
 import pytest
-from app_examples.domain import until
 from manual import block
+from waiting import until
 
 from rewind import NewEvent, app
 

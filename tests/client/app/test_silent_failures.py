@@ -27,8 +27,8 @@ from app_examples.domain import (
     refuse,
     ring,
     stored,
-    until,
 )
+from waiting import until
 
 import rewind
 from rewind import InvalidArgument, Match

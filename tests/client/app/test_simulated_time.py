@@ -9,9 +9,10 @@ from random import Random
 from uuid import uuid4
 
 import pytest
-from app_examples.domain import CODEC, Added, Rang, append, commands_on, evolve, ring, until
+from app_examples.domain import CODEC, Added, Rang, append, commands_on, evolve, ring
 from freezegun import freeze_time
 from long_runs import scaled
+from waiting import until
 
 import rewind
 from rewind import InvalidArgument

@@ -4,7 +4,7 @@ import json
 from contextlib import suppress
 
 import pytest
-from real_nodes.cluster import eventually
+from waiting import until
 
 import rewind
 from rewind.cli import program
@@ -83,7 +83,7 @@ def test_limits_outlive_their_context_and_its_retention(run, memory):
         assert run(f"context {words}")[0] == 0
 
     with rewind.connect(memory.url, context="team") as store:
-        eventually(lambda: is_full(store), "the context is full")
+        until(lambda: is_full(store), "the context is full")
 
 
 def test_a_change_is_audited_and_a_look_is_not(run, memory, monkeypatch):
@@ -100,7 +100,7 @@ def test_a_change_is_audited_and_a_look_is_not(run, memory, monkeypatch):
 def test_a_context_that_is_full_and_in_debt_reads_acknowledges_erases_and_deletes(run, memory, tmp_path):
     with rewind.connect(memory.url) as store:
         run("context limit default --max-bytes 1B")
-        eventually(lambda: is_full(store), "the context is full")
+        until(lambda: is_full(store), "the context is full")
         (file := tmp_path / "events.jsonl").write_text('{"stream": "new", "type": "Said", "data": {}}\n')
         code, _, error = run(f"import {file}")
         assert (code, "has reached its limit of 1 B" in error) == (1, True)

@@ -2,14 +2,12 @@
 
 import json
 import sys
-import time
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import click
 import pytest
-from client_lab.both_shells import PAUSE_S
-from real_nodes.cluster import eventually
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -125,8 +123,7 @@ def test_a_deletion_without_a_tombstone_says_that_copies_may_hold_expired_events
     assert run("delete", "nobody", "--yes")[::2] == (0, "")
     monkeypatch.setattr(retention, "STEP_US", 100_000)
     store.set_retention("default", max_age=timedelta(milliseconds=1))
-    while store.version("person"):
-        time.sleep(PAUSE_S)
+    until(lambda: store.version("person") == 0)
     store.set_retention("default", max_age=None)
 
     results = [run(*words.split(), "person", "--yes") for words in ("delete", "erase --all", "truncate --before 2")]
@@ -142,8 +139,7 @@ def test_an_export_warns_if_a_whole_stream_or_partition_has_expired(run, store, 
     store.set_retention("default", max_age=timedelta(days=1))
     assert run("export")[2] == ""
     store.set_retention("default", max_age=timedelta(milliseconds=1))
-    while store.version("person"):
-        time.sleep(PAUSE_S)
+    until(lambda: store.version("person") == 0)
 
     for how in ((), ("--consistency", "any"), ("--until", datetime.now(UTC).isoformat())):
         for what in ((), ("person",), ("--prefix", "per")):
@@ -161,7 +157,7 @@ def test_the_copy_of_a_stream_whose_beginning_has_expired_is_partial(run, store,
     for stream in ("cut", "whole", "cut", "whole"):
         old.append(stream, NewEvent("Said", b"1"))
     store.set_retention("old", max_age=None, max_events=3)
-    eventually(lambda: len(list(old.read("cut", after=None))) == 1, "the first event has expired")
+    until(lambda: len(list(old.read("cut", after=None))) == 1, "the first event has expired")
 
     for what in ((), ("cut",), ("--prefix", "c"), ("--consistency", "any")):
         (tmp_path / "copy").write_text(output := run("--context", "old", "export", *what)[1])

@@ -4,12 +4,11 @@ import json
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from real_nodes.cluster import eventually
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -71,7 +70,7 @@ def test_a_group_is_shown_by_partition_with_its_members(run: Run, store: rewind.
     store.append("a", [NewEvent("T", b"")] * 3)
     with store.group("mailer") as group:
         next(group).ack()
-        eventually(lambda: store.group_status("mailer").lag == 2, "the acknowledgement is stored")
+        until(lambda: store.group_status("mailer").lag == 2, "the acknowledgement is stored")
         (shown,) = lines(run("--json", "group", "show", "mailer"))
         text = run("group", "show", "mailer").stdout
     (left,) = lines(run("--json", "group", "show", "mailer"))
@@ -89,14 +88,10 @@ def test_a_group_is_shown_by_partition_with_its_members(run: Run, store: rewind.
 
 def test_members_that_want_different_events_are_shown_with_what_they_want(run: Run, store: rewind.Store) -> None:
     with store.group("mailer", types=["Ordered"]) as old:
-        next_deadline_s = time.monotonic() + 20
-        while not old.partitions:
-            assert time.monotonic() < next_deadline_s
-            time.sleep(0.005)
+        until(lambda: old.partitions)
         alone = run("group", "show", "mailer").stdout
         with store.group("mailer", types=["Ordered", "Cancelled"], prefix="order-"):
-            while "order-" not in (both := run("group", "show", "mailer").stdout):
-                assert time.monotonic() < next_deadline_s
+            both = until(lambda: "order-" in (text := run("group", "show", "mailer").stdout) and text)
             (shown,) = lines(run("--json", "group", "show", "mailer"))
 
     assert "wants types Ordered\n" in alone
@@ -185,8 +180,7 @@ def test_a_reset_takes_a_checkpoint_and_makes_a_group(run: Run, store: rewind.St
 @pytest.mark.usefixtures("parked")
 def test_a_group_without_members_is_deleted(run: Run, store: rewind.Store) -> None:
     with store.group("mailer") as group:
-        while len(group.partitions) < 4:
-            time.sleep(0.005)
+        until(lambda: len(group.partitions) >= 4)
         held = run("group", "delete", "mailer")
 
     deleted = run("group", "delete", "mailer")

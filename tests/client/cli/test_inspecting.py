@@ -6,7 +6,7 @@ from uuid import uuid4
 
 import click
 import pytest
-from real_nodes.cluster import eventually
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -112,7 +112,7 @@ def test_a_group_shows_which_event_waits_and_for_how_long(run, store):
     with store.group("mailer") as group:
         next(group).ack()
         next(group).nack(retry_after=3000)
-        eventually(lambda: "1 failed attempt, retry in " in run("group show mailer")[1], "the retry is shown")
+        until(lambda: "1 failed attempt, retry in " in run("group show mailer")[1], "the retry is shown")
 
     states = json.loads(run("group show mailer --json")[1])["states"]
     store.delete_stream("order-1", force=True)
@@ -133,8 +133,8 @@ def test_a_group_shows_how_many_of_its_events_have_expired(run, store, monkeypat
     assert "expired" not in run("group show mailer")[1]
     store.set_retention(store.open_context().name, max_events=2)
 
-    eventually(lambda: "3 of the 5 lagging events are beyond" in run("group show mailer")[1], "they are due")
-    eventually(lambda: "and 3 of those have expired" in run("group show mailer")[1], "they have expired")
+    until(lambda: "3 of the 5 lagging events are beyond" in run("group show mailer")[1], "they are due")
+    until(lambda: "and 3 of those have expired" in run("group show mailer")[1], "they have expired")
     states = json.loads(run("group show mailer --json")[1])["states"]
     assert max((each["beyond_retention"], each["expired"]) for each in states) == (3, 3)
 

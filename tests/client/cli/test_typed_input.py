@@ -1,12 +1,11 @@
 """Input from people and their tools is kept or refused, never misread, and the advice in a refusal works."""
 
 import socket
-import time
 from datetime import UTC, datetime
 from uuid import UUID, uuid4
 
 import pytest
-from client_lab.both_shells import PAUSE_S
+from waiting import until
 
 import rewind
 from rewind import InvalidArgument, NewEvent
@@ -128,8 +127,7 @@ def test_the_advice_to_a_group_that_retention_has_overtaken_works(store, run, mo
     store.reset_group("g", None)
     store.append("new", NewEvent("T", b"1"))
     store.set_retention(store.open_context().name, max_events=1)
-    while store.version("old"):
-        time.sleep(PAUSE_S)
+    until(lambda: store.version("old") == 0)
 
     with socket.create_server(("127.0.0.1", 0)) as silent:
         code, _, error = run("group", "push", "g", f"http://127.0.0.1:{silent.getsockname()[1]}")

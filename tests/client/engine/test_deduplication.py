@@ -4,13 +4,13 @@ import asyncio
 import gc
 import pickle
 import threading
-import time
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+from waiting import until
 
 import rewind
 from rewind import ANY, NewEvent, OutcomeUnknown, Unavailable, WrongExpectedVersion
@@ -260,10 +260,7 @@ def test_the_error_goes_with_who_was_told(cluster: Cluster, store: rewind.Store)
         except OutcomeUnknown as error:
             reported = weakref.ref(error)
 
-        deadline_s = time.monotonic() + 5
-        while reported() is not None and time.monotonic() < deadline_s:
-            time.sleep(0.001)  # the engine's thread may hold it to the end of its turn
-        assert reported() is None
+        until(lambda: reported() is None, limit_s=5)  # the engine's thread may hold it to the end of its turn
     finally:
         gc.enable()
         cluster.go_on()

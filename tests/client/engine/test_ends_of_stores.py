@@ -2,13 +2,13 @@
 
 import asyncio
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
 import pytest
 from client_lab.threads import CallInThread, in_a_thread
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -41,10 +41,7 @@ def test_threads_blocked_by_backpressure_fail_when_their_store_closes(
     pause(server)
     store.submit("s", EVENT)
     waiting = [in_a_thread(lambda: store.append("s", EVENT, timeout=600)) for _ in range(4)]
-    deadline_s = time.monotonic() + WAIT_MAX_S
-    while len(store._engine._capacity_changed._waiters) < len(waiting):  # type: ignore[attr-defined]
-        assert time.monotonic() < deadline_s
-        time.sleep(0.005)
+    until(lambda: len(store._engine._capacity_changed._waiters) >= len(waiting))  # type: ignore[attr-defined]
 
     store.close(timeout=0.01)
 
@@ -61,8 +58,7 @@ def test_threads_are_woken_though_an_earlier_one_has_stopped_waiting(server: Any
     engine.run_in_core(lambda _: held.wait(WAIT_MAX_S))  # so that all go in one batch
     engine._enqueue(given_up)
     waiting = [in_a_thread(lambda: store.append("s", EVENT)) for _ in range(4)]
-    while engine._in_flight_limit._entered < 6:
-        time.sleep(0.005)
+    until(lambda: engine._in_flight_limit._entered >= 6)
 
     held.set()
     if closes:

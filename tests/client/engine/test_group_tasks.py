@@ -1,11 +1,10 @@
 """Consumer groups among tasks: they take turns, are cancelled, and can block their event loop."""
 
 import asyncio
-import time
-from collections.abc import Callable
 from typing import Any
 
 import pytest
+from waiting import until
 
 import rewind
 from rewind import NOW, NewEvent
@@ -16,14 +15,6 @@ from rewind_cluster.protocol.client_messages import AppendBatch
 from rewind_cluster.protocol.group_messages import ClaimGroup
 
 WAIT_MAX_S = 20.0
-
-
-def hold_up_until(condition: Callable[[], bool]) -> None:
-    """Work without awaiting."""
-    deadline_s = time.monotonic() + WAIT_MAX_S
-    while not condition():
-        assert time.monotonic() < deadline_s, "it never came to pass"
-        time.sleep(0.001)
 
 
 def test_a_cancelled_wait_loses_no_delivery(server: Any) -> None:
@@ -143,7 +134,8 @@ def test_a_member_whose_loop_has_ended_leaves(server: Any) -> None:
 
     store, group = asyncio.run(run())  # held, and not closed
 
-    hold_up_until(lambda: not any(each.owner for each in server.cluster.groups.by_place.values()))
+    # This wait blocks the loop on purpose.
+    until(lambda: not any(each.owner for each in server.cluster.groups.by_place.values()), poll_s=0.001)
     assert group.name == "mailer"
     asyncio.run(store.close())
 
@@ -179,9 +171,9 @@ def test_a_member_sends_heartbeats_and_settles_while_its_loop_is_blocked(
             state = server.cluster.groups.group("mailer", delivery.event.partition)
 
             heard_us = state.heard_us
-            hold_up_until(lambda: state.heard_us > heard_us)
+            until(lambda: state.heard_us > heard_us, poll_s=0.001)  # blocks the loop
             reported = delivery.ack()
-            hold_up_until(lambda: state.checkpoint == 1)
+            until(lambda: state.checkpoint == 1, poll_s=0.001)  # blocks the loop
 
             assert reported
             assert (await anext(group)).event.version == 2

@@ -4,14 +4,14 @@ import asyncio
 import errno
 import gc
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
 import pytest
 from client_lab.threads import in_a_thread
 from fakes.server import FakeServer
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -21,13 +21,6 @@ from rewind_cluster.protocol.client_messages import Hello
 
 EVENT = NewEvent("T", b"")
 WAIT_MAX_S = 20.0
-
-
-def until(condition: Callable[[], bool]) -> None:
-    deadline_s = time.monotonic() + WAIT_MAX_S
-    while not condition():
-        assert time.monotonic() < deadline_s, "it never came to pass"
-        time.sleep(0.005)
 
 
 @pytest.fixture

@@ -3,13 +3,12 @@
 import gc
 import signal
 import threading
-import time
 import weakref
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 from client_lab.threads import in_a_thread, submit_with_callback
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -18,13 +17,6 @@ from rewind_cluster.protocol.client_messages import CLIENT_CODEC, AppendBatch
 
 EVENT = NewEvent("T", b"")
 WAIT_MAX_S = 20
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline_s = time.monotonic() + WAIT_MAX_S
-    while not condition():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.005)
 
 
 def pause_leader(server: Any, store: rewind.Store) -> Any:

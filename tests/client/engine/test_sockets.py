@@ -12,6 +12,7 @@ import pytest
 import zmq
 from fakes.restartable_router import RestartableRouter
 from name_lookups import replace_lookups
+from waiting import until
 
 from rewind.core.pool.connections import Work
 from rewind.engine import sockets
@@ -74,13 +75,13 @@ class Client:
         self.sockets.perform(Work(send=[(self.address, [frames])]))
 
     def until(self, condition: Callable[[], bool]) -> None:
-        give_up = time.monotonic() + WAIT_MAX_S
-        while not condition():
-            assert time.monotonic() < give_up, self.notes.reported
-            for link in list(self.notes.links):
-                self.sockets.poll(link, time.monotonic_ns() // 1000)
-            self.sockets.perform(Work())
-            time.sleep(0.005)
+        until(condition, lambda: f"more is reported than {self.notes.reported}", meanwhile=self._turn)
+
+    def _turn(self) -> None:
+        for link in list(self.notes.links):
+            self.sockets.poll(link, time.monotonic_ns() // 1000)
+        self.sockets.perform(Work())
+        time.sleep(0.005)
 
 
 @pytest.fixture

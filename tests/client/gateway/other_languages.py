@@ -14,9 +14,10 @@ import pytest
 from fakes.proxy import running_proxy
 from gateways.banks import LANGUAGES, Bank, BankProcess, lines_in
 from gateways.running import WAIT_S
-from real_nodes.cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster
 from real_nodes.keyed_cluster import KeyedCluster
 from real_nodes.runbook import put_back, take_snapshot
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -118,7 +119,7 @@ class Load:
             assert not {name: part.errors for name, part in self._parts.items() if part.process.poll() is not None}
             return condition()
 
-        eventually(holds, complaint, 2 * WAIT_S)
+        until(holds, complaint, limit_s=2 * WAIT_S)
 
     def check(self, store):
         events = [(each, json.loads(each.data)) for each in store.read_all(types=["Deposited"])]
@@ -233,7 +234,7 @@ def test_each_part_refuses_erased_and_unknown_events(run, store, tmp_path, langu
     projection, worker = run(language, "project", tmp_path / "model"), run(language, "work", "g", tmp_path / "letters")
 
     assert (projection.wait(), any(each in projection.errors for each in reasons.values())) == (1, True)
-    eventually(lambda: all(each in worker.errors for each in reasons.values()), "the worker has refused all three")
+    until(lambda: all(each in worker.errors for each in reasons.values()), "the worker has refused all three")
     assert not balances_in(tmp_path / "model")
     assert not lines_in(tmp_path / "letters")
 
@@ -247,10 +248,10 @@ def test_a_failed_handler_is_retried_and_a_failed_commit_is_not(run, store, sett
 
     assert run(language, "project", folder / "model").wait() == 1
     run(language, "work", "g", folder / "letters")
-    eventually(lambda: b'"retry_after":2' in b"".join(sent), "the worker has sent a nack")
+    until(lambda: b'"retry_after":2' in b"".join(sent), "the worker has sent a nack")
     folder.mkdir()
 
-    eventually(lambda: lines_in(folder / "letters") == ["account-a 1 1"], "the event has come again")
+    until(lambda: lines_in(folder / "letters") == ["account-a 1 1"], "the event has come again")
 
 
 @each_language
@@ -260,7 +261,7 @@ def test_a_command_ends_at_its_deadline_if_an_answer_stalls(run, settings, stack
     settings.update(GATEWAY=f"http://127.0.0.1:{server.getsockname()[1]}", COMMAND_TIMEOUT="3")
 
     bank = run(language, "execute", lines=["1 deposit a 1"])
-    eventually(lambda: bank.process.poll() is not None or select([server], [], [], 0)[0], "the bank has connected")
+    until(lambda: bank.process.poll() is not None or select([server], [], [], 0)[0], "the bank has connected")
     if bank.process.poll() is None:  # On a busy machine, the deadline may pass before the request.
         connection = stack.enter_context(server.accept()[0])
         if connection.recv(4096):
@@ -273,13 +274,13 @@ def test_read_models_outlast_a_silent_connection_and_end_at_a_final_problem(run,
     proxy = stack.enter_context(running_proxy(urlsplit(settings["GATEWAY"]).port))
     settings["GATEWAY"] = f"http://127.0.0.1:{proxy.port}"
     parts = [run(language, "project", tmp_path / language) for language in LANGUAGES]
-    eventually(lambda: all((tmp_path / each).exists() for each in LANGUAGES), "all have subscribed")
+    until(lambda: all((tmp_path / each).exists() for each in LANGUAGES), "all have subscribed")
 
     proxy.forget_all()
     large = deposit(note="€" * 100_000, nested=json.loads("[" * 100 + "]" * 100))
     store.append("account-a", [NewEvent("$timers", b"{}"), large])
 
-    eventually(lambda: all(balances_in(tmp_path / each) == {"account-a": 1} for each in LANGUAGES), "all have resumed")
+    until(lambda: all(balances_in(tmp_path / each) == {"account-a": 1} for each in LANGUAGES), "all have resumed")
     store.delete_context(settings["GATEWAY_CONTEXT"])
     assert [(part.wait(), "ContextNotFound" in part.errors) for part in parts] == [(1, True)] * 3
 
@@ -293,7 +294,7 @@ def test_restarted_read_models_and_running_workers_notice_lost_events(run, setti
     assert run("go", "execute", lines=["1 deposit a 1"]).wait() == 0
     workers = [run(each, "work", each, tmp_path / f"{each}.txt") for each in LANGUAGES]
     projections = [run(each, "project", tmp_path / each) for each in LANGUAGES]
-    eventually(
+    until(
         lambda: all(balances_in(tmp_path / each) and lines_in(tmp_path / f"{each}.txt") for each in LANGUAGES),
         "all have the event",
     )

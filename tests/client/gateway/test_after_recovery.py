@@ -4,8 +4,9 @@ import socket
 
 import pytest
 from gateways.running import WAIT_S, Caller
-from real_nodes.cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster
 from real_nodes.shell import run_script
+from waiting import until
 
 import rewind
 from rewind_node.tools.local.demo import free_port_base
@@ -25,7 +26,7 @@ def test_commands_that_can_never_work_again_exit_and_a_restarted_gateway_serves(
             idle = store.with_context(store.create_context("idle").name)
             url = f"http://127.0.0.1:{service.getsockname()[1]}"
             push = start(*words, "--context", "idle", "group", "push", "g", url)
-            eventually(lambda: idle.groups() and caller.get("/readyz").status == 200, "both have reached the cluster")
+            until(lambda: idle.groups() and caller.get("/readyz").status == 200, "both have reached the cluster")
         cluster_id = cluster.status_of(node)["cluster_id"]
 
         cluster.terminate(node)

@@ -16,7 +16,8 @@ from pathlib import Path
 import pytest
 from gateways.running import JSON, Caller, new
 from long_runs import scaled
-from real_nodes.cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster
+from waiting import until
 
 import rewind
 from rewind_node.tools.local.demo import free_port_base
@@ -121,8 +122,8 @@ def test_appends_take_effect_once_and_a_subscriber_gets_each_event_once_in_order
 
     def wait_for_progress() -> None:
         before, seen = {name: len(ids) for name, ids in written.items()}, len(followed())
-        eventually(lambda: all(len(ids) > before[name] + 2 for name, ids in written.items()), "all writers go on")
-        eventually(lambda: len(followed()) > seen, "the subscriber goes on")
+        until(lambda: all(len(ids) > before[name] + 2 for name, ids in written.items()), "all writers go on")
+        until(lambda: len(followed()) > seen, "the subscriber goes on")
 
     with RealCluster(tmp_path / "cluster", nodes=3, partitions=3, port_base=free_port_base(3)) as cluster:
         cluster.serve()
@@ -133,7 +134,7 @@ def test_appends_take_effect_once_and_a_subscriber_gets_each_event_once_in_order
         with ThreadPoolExecutor(len(written) + 1) as pool, nginx(tmp_path, ports), ExitStack() as stack:
             stack.callback(has_ended.set)
             pool.submit(follow, Caller(url), pages, has_ended)
-            eventually(lambda: bool(pages), "the subscriber has its first checkpoint")
+            until(lambda: bool(pages), "the subscriber has its first checkpoint")
             writers = [pool.submit(write, Caller(url), name, ids, stopping) for name, ids in written.items()]
             try:
                 for kill in range(KILLS):
@@ -148,7 +149,7 @@ def test_appends_take_effect_once_and_a_subscriber_gets_each_event_once_in_order
                 stopping.set()
             assert [each.result() for each in writers] == [None] * len(writers)
             total = sum(map(len, written.values()))
-            eventually(lambda: len(followed()) >= total, "the subscriber has all events")
+            until(lambda: len(followed()) >= total, "the subscriber has all events")
 
         with rewind.connect(cluster.url, timeout=60) as store:
             assert {name: [str(event.id) for event in store.read(f"{{{name}}}s")] for name in written} == written

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import trustme
 from gateways.running import JSON, Caller, answer_of, new
-from real_nodes.cluster import eventually
 from real_nodes.keyed_cluster import command, key_command
+from waiting import until
 
 from rewind import NewEvent
 
@@ -87,7 +87,7 @@ def test_sigterm_ends_subscriptions_and_answers_the_request_in_progress(memory, 
     with caller.subscribe() as subscription, ExitStack() as stack:
         with memory.outcome_unknown(written=True):
             in_progress = stack.enter_context(closing(caller.send("POST", "/v1/append", body, JSON)))
-            eventually(lambda: store.version("s") == 1, "the append waits for its answer")
+            until(lambda: store.version("s") == 1, "the append waits for its answer")
             gateway.process.terminate()
             subscription.wait_for_end()
 
@@ -114,7 +114,7 @@ def test_100_subscribers_get_every_event_beside_20_that_stall_and_nothing_is_lef
 
         assert [[event["data"] for event in each.events(30)] for each in subscriptions] == [list(range(30))] * 100
         assert one_too_many.problem == (503, "Overloaded")
-    eventually(lambda: len(list(descriptors.iterdir())) <= before, "the descriptors are closed")
+    until(lambda: len(list(descriptors.iterdir())) <= before, "the descriptors are closed")
 
     with caller.stall("/v1/subscribe"), caller.subscribe(type="Large") as reading:
         reading.events(4)

@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 from gateways.running import new
-from real_nodes.cluster import eventually
+from waiting import until
 
 from rewind import NewEvent
 from rewind.gateway import memory as accounting
@@ -72,7 +72,7 @@ def test_a_deletion_waits_for_consumer_groups_unless_it_is_forced(caller, make_c
     store.reset_group("mailer", after=None)
     impatient = make_caller(timeout=1)
 
-    eventually(lambda: impatient.post("/v1/delete-stream", ANY).json.get("groups") == ["mailer"], "it names the group")
+    until(lambda: impatient.post("/v1/delete-stream", ANY).json.get("groups") == ["mailer"], "it names the group")
 
     assert caller.post("/v1/delete-stream", ANY | {"force": True}).json["version"] == 2
 
@@ -83,7 +83,7 @@ def test_a_reader_that_retention_has_overtaken_gets_an_error_unless_it_skips(cal
     for _ in range(5):
         store.append("s", NewEvent("T", b"1"))
     store.set_retention(context, max_age=None, max_events=1)
-    eventually(lambda: caller.get("/v1/read", stream="s").json.get("first_version") == 5, "the events have expired")
+    until(lambda: caller.get("/v1/read", stream="s").json.get("first_version") == 5, "the events have expired")
 
     overtaken = caller.get("/v1/read-all", after=start)
     pages = [
@@ -103,7 +103,7 @@ def test_a_reader_that_retention_has_overtaken_gets_an_error_unless_it_skips(cal
 def restart_stream(store, context):
     """Let the stream expire, and give it three new events."""
     store.set_retention(context, max_age=timedelta(milliseconds=1))
-    eventually(lambda: store.version("s") == 0, "the stream has expired")
+    until(lambda: store.version("s") == 0, "the stream has expired")
     store.set_retention(context)
     store.append("s", [NewEvent("T", b"2")] * 3)
 

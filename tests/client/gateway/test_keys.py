@@ -12,8 +12,8 @@ from uuid import uuid4
 import pytest
 from gateways.running import Caller, in_thread, new
 from gateways.workers import Worker, receipts
-from real_nodes.cluster import eventually
 from real_nodes.keyed_cluster import KeyedCluster, command, key_command
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -156,7 +156,7 @@ def test_scrapes_keep_their_key_s_connections_for_an_outage_until_the_user_is_re
         assert scrape() == 200
         assert callers[0].used_s >= between_s  # `close_idle` goes by this time.
         keyed.admin("user", "remove", "prometheus")
-        eventually(lambda: scrape() == 403, "the removed user is refused")
+        until(lambda: scrape() == 403, "the removed user is refused")
 
 
 def test_a_missing_key_is_401_and_an_unknown_one_403(url):
@@ -170,7 +170,7 @@ def test_a_missing_key_is_401_and_an_unknown_one_403(url):
     }
     assert unknown.problem == (403, "AccessDenied")
     assert "does not know this key" in unknown.json["detail"]
-    eventually(lambda: Caller(url).request("GET", "/readyz", None, {"Host": "a.example"}).status == 200, "it is ready")
+    until(lambda: Caller(url).request("GET", "/readyz", None, {"Host": "a.example"}).status == 200, "it is ready")
 
 
 def test_credentials_without_a_certificate_are_not_enough_beyond_loopback(keyed):
@@ -207,7 +207,7 @@ def test_only_the_key_that_got_an_event_answers_it_and_only_while_it_may_consume
     assert (colleague.answer(ack=held), worker.answer(release=held)) == (held, [])
     assert onlooker.poll(wait=50).problem == (403, "AccessDenied")
     keyed.admin("user", "revoke", "worker", *grant)
-    eventually(lambda: worker.poll(wait=1, lease=1).status == 403, "the worker is refused")
+    until(lambda: worker.poll(wait=1, lease=1).status == 403, "the worker is refused")
 
 
 def test_a_key_too_many_gets_503_and_an_unknown_key_takes_no_place(keyed):
@@ -224,7 +224,7 @@ def test_a_caller_s_key_is_not_used_with_a_node_that_does_not_encrypt(memory):
     own = file_text("gateway", KeyPair.of("cd" * 32), [], [KeyPair.of("ef" * 32).public], insecure=True)
 
     with in_thread(memory.url, credentials=own) as url:
-        eventually(lambda: Caller(url).get("/readyz").status == 200, "the gateway's own file accepts the node")
+        until(lambda: Caller(url).get("/readyz").status == 200, "the gateway's own file accepts the node")
 
         assert Caller(url, key=STRANGER).append("s").problem == (403, "AccessDenied")
 
@@ -237,17 +237,17 @@ def test_the_cluster_key_is_rotated_and_a_node_is_lost_without_a_restart_of_the_
 
         # The early caller must keep its connections throughout, however slow the rotation is.
         with in_thread(cluster.servers, credentials=cluster.user("gateway"), store_idle_s=3000) as url:
-            eventually(lambda: Caller(url).get("/readyz").status == 200, "the gateway is ready")
-            eventually(lambda: Caller(url, key=early).append("s").status == 200, "a caller is connected")
+            until(lambda: Caller(url).get("/readyz").status == 200, "the gateway is ready")
+            until(lambda: Caller(url, key=early).append("s").status == 200, "a caller is connected")
             worker = Worker(Caller(url, key=consumer))
-            eventually(lambda: worker.poll(limit=0).status == 200, "the nodes know the worker's key")
+            until(lambda: worker.poll(limit=0).status == 200, "the nodes know the worker's key")
             worker.answer(ack=receipts(worker.page()))
             key_command(cluster.key, "--add")
-            eventually(lambda: "lack the new cluster key" in cluster.security(), "the nodes have both keys")
+            until(lambda: "lack the new cluster key" in cluster.security(), "the nodes have both keys")
             key_command(cluster.key, "--swap")
             cluster.roll(cluster.locked)
             key_command(cluster.key, "--drop")
-            eventually(lambda: not json.loads(cluster.admin("status", "--json"))["keys"]["rotation"], "it is over")
+            until(lambda: not json.loads(cluster.admin("status", "--json"))["keys"]["rotation"], "it is over")
             cluster.kill(cluster.nodes[0])
 
             assert [Caller(url, key=key).append("s").status for key in (early, late, STRANGER)] == [200, 200, 403]

@@ -4,7 +4,7 @@ import json
 from contextlib import ExitStack, closing, contextmanager
 
 from gateways.running import JSON, Caller, new
-from real_nodes.cluster import eventually
+from waiting import until
 
 from rewind.cli import program
 
@@ -24,7 +24,7 @@ def two_held_appends(memory, context, caller):
         stack.callback(limit, memory, context, "--rate", "none")
         for count in range(metrics.append_requests, metrics.append_requests + 2):
             stack.enter_context(closing(caller.send("POST", "/v1/append", BODY, JSON)))
-            eventually(lambda count=count: metrics.append_requests > count, "the append is held")
+            until(lambda count=count: metrics.append_requests > count, "the append is held")
         yield
 
 
@@ -35,7 +35,7 @@ def facts(answer):
 def test_a_problem_names_the_full_context_and_its_limit(memory, context, caller):
     limit(memory, context, "--max-bytes", "1B")
 
-    eventually(lambda: caller.append("s").status != 200, "the context is full")
+    until(lambda: caller.append("s").status != 200, "the context is full")
 
     assert facts(caller.append("s")) == (503, "StorageFull", context, "max_bytes")
 

@@ -6,7 +6,7 @@ from contextlib import ExitStack, closing, suppress
 
 import pytest
 from gateways.running import JSON, Caller, answer_of, in_thread, new
-from real_nodes.cluster import eventually
+from waiting import until
 
 from rewind import NewEvent
 from rewind.gateway import stores
@@ -51,9 +51,9 @@ def test_bodies_share_a_quota_that_is_freed_when_a_caller_hangs_up(make_caller):
             return caller.append("s", event).problem == (503, "Overloaded")
 
         slow.sendall(POST + b"Content-Length: 99000\r\n\r\n" + b" " * 49_800)
-        eventually(is_refused, "the quota is used up")
+        until(is_refused, "the quota is used up")
 
-    eventually(lambda: caller.append("s", event).status == 200, "the quota is free again")
+    until(lambda: caller.append("s", event).status == 200, "the quota is free again")
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ def test_a_subscription_too_many_gets_503_until_one_ends_and_appends_go_on(make_
             assert caller.get("/v1/subscribe").problem == (503, "Overloaded")
             assert caller.append("s").status == 200
 
-        eventually(lambda: caller.subscribe_status() == 200, "the closed subscription is not counted")
+        until(lambda: caller.subscribe_status() == 200, "the closed subscription is not counted")
 
 
 def test_a_subscriber_that_takes_nothing_is_closed(make_caller, store):
@@ -123,7 +123,7 @@ def test_a_subscriber_that_takes_nothing_is_closed(make_caller, store):
     store.append("s", [LARGE] * 3)
 
     with caller.stall("/v1/subscribe"):
-        eventually(lambda: caller.subscribe_status() == 200, "the stalled subscription has ended")
+        until(lambda: caller.subscribe_status() == 200, "the stalled subscription has ended")
 
 
 def test_pages_for_slow_callers_share_a_quota(make_caller, store):
@@ -134,7 +134,7 @@ def test_pages_for_slow_callers_share_a_quota(make_caller, store):
         assert caller.get("/v1/read", stream="s").problem == (503, "Overloaded")
         assert caller.get("/v1/version", stream="s").status == 200
 
-    eventually(lambda: caller.get("/v1/read", stream="s").status == 200, "the quota is free again")
+    until(lambda: caller.get("/v1/read", stream="s").status == 200, "the quota is free again")
 
 
 @pytest.mark.slow
@@ -143,7 +143,7 @@ def test_a_caller_that_does_not_take_its_page_is_closed(make_caller, store):
     store.append("s", LARGE)
 
     with caller.stall("/v1/read", stream="s"):
-        eventually(lambda: caller.get("/v1/read", stream="s").status == 200, "the quota is free again")
+        until(lambda: caller.get("/v1/read", stream="s").status == 200, "the quota is free again")
 
 
 def test_reads_beyond_the_limit_wait_for_their_turn(make_caller, store):
@@ -164,7 +164,7 @@ def test_an_idle_store_is_closed_and_one_with_a_subscription_is_not(make_caller,
 
     with caller.subscribe() as subscription:
         assert all(subscription.page() for _ in range(15))
-    eventually(lambda: not opened[0].engine.is_open, "the store is closed")
+    until(lambda: not opened[0].engine.is_open, "the store is closed")
 
     assert (caller.append("s").status, len(opened)) == (200, 2)
 
@@ -178,4 +178,4 @@ def test_a_gateway_without_a_cluster_is_alive_and_not_ready(caller):
 
         assert [lonely.get(path).status for path in ("/livez", "/readyz")] == [200, 503]
         assert lonely.append("s").status == 503
-    eventually(lambda: caller.get("/readyz").status == 200, "a gateway with a cluster is ready")
+    until(lambda: caller.get("/readyz").status == 200, "a gateway with a cluster is ready")

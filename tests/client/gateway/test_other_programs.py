@@ -12,7 +12,7 @@ import pytest
 from gateways.guide import environment
 from gateways.running import WAIT_S, Caller, Program, fitting, new
 from manual import block
-from real_nodes.cluster import eventually
+from waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -84,7 +84,7 @@ def test_the_worker_in_curl_handles_and_acknowledges_each_event(start, memory, c
     ) as shell:
         try:
             lines = [shell.stdout.readline() for _ in range(2)]
-            eventually(lambda: store.group_status("mailer").lag == 0, "both events are acknowledged")
+            until(lambda: store.group_status("mailer").lag == 0, "both events are acknowledged")
         finally:
             os.killpg(shell.pid, signal.SIGKILL)
 

@@ -13,7 +13,7 @@ import pytest
 from gateways.random_requests import answers, assert_same_answers, read_to_end
 from gateways.running import Caller, new
 from long_runs import scaled
-from real_nodes.cluster import eventually
+from waiting import until
 
 from rewind import NewEvent
 from rewind.gateway import connections
@@ -192,7 +192,7 @@ def test_a_subscription_ends_when_its_caller_hangs_up_although_a_request_is_pipe
         connection.sendall(b"GET /v1/subscribe HTTP/1.1\r\n" + HOST + b"\r\n" + LAST)
         assert connection.recv(12) == b"HTTP/1.1 200"
 
-    eventually(lambda: caller.subscribe_status() == 200, "the closed subscription is not counted")
+    until(lambda: caller.subscribe_status() == 200, "the closed subscription is not counted")
 
 
 def test_a_subscription_in_http_1_0_has_no_chunks(caller):

@@ -10,8 +10,8 @@ from functools import partial
 import pytest
 from gateways.pushed_services import Service, append_numbers, attempts, parked, pushing, wait_until_settled
 from gateways.running import fitting
-from real_nodes.cluster import eventually
 from real_nodes.keyed_cluster import command
+from waiting import until
 
 from rewind import NewEvent
 
@@ -104,7 +104,7 @@ def test_only_a_repeated_timeout_counts_as_an_attempt(store, service):
         wait_until_settled(store)
 
     assert "timed out" in parked(store)[0]
-    eventually(lambda: attempts(service, 0) == [1, 1, 2], "the service has read the three requests")
+    until(lambda: attempts(service, 0) == [1, 1, 2], "the service has read the three requests")
 
 
 @pytest.mark.slow
@@ -113,12 +113,12 @@ def test_a_member_whose_service_stays_down_leaves_its_events_to_the_other_and_re
     append_numbers(store, range(100))
 
     with pushing(store, down, outage_s=1):
-        eventually(lambda: any(each.owner for g in store.groups() for each in g.partitions.values()), "it has joined")
+        until(lambda: any(each.owner for g in store.groups() for each in g.partitions.values()), "it has joined")
         with pushing(store, up):
             wait_until_settled(store)
         down.start()
         append_numbers(store, [100])
-        eventually(lambda: bool(down.handled), "it is a member again")
+        until(lambda: bool(down.handled), "it is a member again")
 
     assert {event["data"] for event in up.handled} == set(range(100))
     assert {headers["Rewind-Attempt"] for _, headers, _ in up.requests} == {"1"}
@@ -130,7 +130,7 @@ def test_an_event_that_keeps_being_refused_is_reported_once(store, service, capl
     append_numbers(store, [0])
 
     with pushing(store, service, outage_s=0):
-        eventually(lambda: len(service.requests) > 2, "it was sent three times")
+        until(lambda: len(service.requests) > 2, "it was sent three times")
 
     assert caplog.text.count("the service answered 404: no such route") == 1
     assert "version 1 of stream 's0'" in caplog.text
@@ -145,7 +145,7 @@ def refuse_for_an_hour(connection: socket.socket) -> None:
 
 
 def wait_until_waiting(store, count: int) -> None:
-    eventually(lambda: [each.waiting for each in store.groups()] == [count], f"{count} events wait")
+    until(lambda: [each.waiting for each in store.groups()] == [count], f"{count} events wait")
 
 
 @pytest.mark.slow
@@ -159,7 +159,7 @@ def test_more_failing_streams_than_slots_wait_while_the_others_continue(store, s
     with pushing(store, service, max_attempts=1000, at_once=4, silence_s=0.5):
         wait_until_waiting(store, 5)
         append_numbers(store, range(5, 45))
-        eventually(lambda: len({event["data"] for event in service.handled}) == 35, "the others are handled")
+        until(lambda: len({event["data"] for event in service.handled}) == 35, "the others are handled")
 
     assert {event["data"] for _, _, event in service.requests} == set(range(40))  # The rest is behind the failing ones.
 
@@ -177,9 +177,9 @@ def test_requests_that_hang_stop_neither_other_streams_nor_an_isolated_event(sto
 
     with pushing(store, service, max_attempts=1, at_once=2, spare=2, slow_s=0.1, silence_s=3000):
         try:
-            eventually(lambda: len(service.requests) == 2, "both slots are taken")
+            until(lambda: len(service.requests) == 2, "both slots are taken")
             append_numbers(store, range(2, 20))
-            eventually(lambda: len(service.handled) == 17 and list(parked(store)) == [2], "the others are settled")
+            until(lambda: len(service.handled) == 17 and list(parked(store)) == [2], "the others are settled")
         finally:
             may_answer.set()
 
@@ -214,7 +214,7 @@ def test_retry_after_outlasts_a_restart(store, service):
 
     append_numbers(store, [1])
     with pushing(store, service):
-        eventually(lambda: len(attempts(service, 1)) > 3, "an event without the header was repeated")
+        until(lambda: len(attempts(service, 1)) > 3, "an event without the header was repeated")
 
     assert attempts(service, 0) == [1]
 
@@ -256,7 +256,7 @@ def test_the_command_filters_authorizes_and_finishes_its_request_at_sigterm(
     monkeypatch.setenv("REWIND_PUSH_AUTHORIZATION", "Bearer dummy")
     words = ("group", "push", "mailer", service.url, "--types", "A,B", "--prefix", "a", "--base64")
     program = start("--servers", memory.url, "--context", context, *words)
-    eventually(lambda: bool(service.requests), "the event is posted")
+    until(lambda: bool(service.requests), "the event is posted")
 
     program.process.terminate()
     may_answer.set()
@@ -272,7 +272,7 @@ def test_the_command_filters_authorizes_and_finishes_its_request_at_sigterm(
 @pytest.mark.slow
 def test_the_command_ends_with_an_error_when_its_context_is_deleted(memory, context, store, service, start):
     program = start("--servers", memory.url, "--context", context, "group", "push", "mailer", service.url)
-    eventually(lambda: bool(store.groups()), "it has joined")
+    until(lambda: bool(store.groups()), "it has joined")
 
     store.delete_context(context)
 

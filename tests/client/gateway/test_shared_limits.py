@@ -9,8 +9,8 @@ from contextlib import closing, suppress
 import pytest
 from gateways.random_requests import read_to_end
 from gateways.running import JSON, Caller, in_thread, new
-from real_nodes.cluster import eventually
 from real_nodes.keyed_cluster import KeyedCluster
+from waiting import until
 
 from rewind.gateway.service import ServiceConnection, parse_service
 
@@ -65,7 +65,7 @@ def test_requests_in_progress_are_limited_and_probes_are_not(make_caller):
     with caller.subscribe():
         assert (caller.get("/v1/marks").problem, caller.get("/livez").status) == ((503, "Overloaded"), 200)
 
-    eventually(lambda: caller.get("/v1/marks").status == 200, "the subscription's place is free")
+    until(lambda: caller.get("/v1/marks").status == 200, "the subscription's place is free")
 
 
 @pytest.mark.processes
@@ -83,7 +83,7 @@ def test_a_removed_user_loses_its_place_although_a_node_is_down(tmp_path):
             cluster.admin("user", "remove", "leaver")
 
             # A malformed body reaches no node, so only the gateway can refuse the key.
-            eventually(lambda: leaver.request("POST", "/v1/append", b"{", JSON).status == 403, "the key is refused")
+            until(lambda: leaver.request("POST", "/v1/append", b"{", JSON).status == 403, "the key is refused")
             assert successor.get("/v1/marks").status == 200
 
 

@@ -17,9 +17,10 @@ import pytest
 from gateways.guide import environment
 from gateways.running import Program, in_thread
 from manual import block, block_files, block_names, console_steps
-from real_nodes.cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster
 from real_nodes.keyed_cluster import KeyedCluster
 from real_nodes.runbook import STREAMS, append, put_back, take_snapshot
+from waiting import until
 
 import rewind
 from rewind.app import Codec, Commands
@@ -236,7 +237,7 @@ def test_commands_a_subscription_and_a_group_outlast_kills_of_gateways_and_a_nod
             return int(["0", *output.read_text("utf-8").split("\n")[:-1]][-1])
 
         before = delivered()
-        eventually(lambda: delivered() > before + 25, "new events reach the subscription and the group")
+        until(lambda: delivered() > before + 25, "new events reach the subscription and the group")
 
     for number in (0, 1):
         wait_for_progress()
@@ -261,7 +262,7 @@ def test_readers_of_lost_events_get_the_error_from_a_gateway_that_knows_nothing(
     command, sink = [shutil.which("node"), "revert.js"], stack.enter_context(output.open("w"))
     program = stack.enter_context(subprocess.Popen(command, cwd=shop, env=environment(url), stdout=sink))
     stack.callback(program.kill)
-    eventually(lambda: output.read_text("utf-8").count("Lost") == 2 * len(STREAMS), "both readers have all events")
+    until(lambda: output.read_text("utf-8").count("Lost") == 2 * len(STREAMS), "both readers have all events")
 
     gateway.close()
     put_back(cluster, node)

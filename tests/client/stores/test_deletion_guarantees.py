@@ -1,7 +1,6 @@
 """Deletions take effect once and wait only for their own events, and retention hides no event from a reader."""
 
 import itertools
-import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from types import SimpleNamespace
@@ -11,6 +10,7 @@ from uuid import uuid4
 
 import pytest
 from client_lab.both_shells import PAUSE_S, AsyncioShell, BlockingShell
+from waiting import until
 
 import rewind
 from rewind import ALL, ANY, NO_STREAM, EventsDeleted, GroupBehind, NewEvent, WrongExpectedVersion
@@ -62,8 +62,7 @@ def expire(store: rewind.Store, context: str) -> Callable[..., None]:
         store.append("probe", OLD)
         store.append(stream, OLD)
         store.set_retention(context, max_events=1)
-        while store.version("probe"):
-            time.sleep(PAUSE_S)
+        until(lambda: store.version("probe") == 0)
         store.set_retention(context)
 
     return expire

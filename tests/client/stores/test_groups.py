@@ -5,13 +5,14 @@ import json
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
 import pytest
 from client_lab.both_shells import AsyncioShell, BlockingShell
 from client_lab.threads import in_a_thread, submit_with_callback
+from waiting import until
 
 import rewind
 from rewind import ANY, NOW, NewEvent
@@ -113,13 +114,6 @@ def store(server: Any, make_store: Any) -> Iterator[Any]:
     made = make_store(server.addresses)
     yield made
     made.close()
-
-
-def until(store: Any, condition: Callable[[], bool]) -> None:
-    deadline_s = time.monotonic() + WAIT_MAX_S
-    while not condition():
-        assert time.monotonic() < deadline_s, "it never came to pass"
-        store.pause()
 
 
 def state(server: Any, partition: int, name: str = "mailer") -> Any:
@@ -253,7 +247,7 @@ def test_a_group_whose_members_have_claimed_nothing_yet_shows_its_lag(store: Any
     for node in server.cluster.nodes:
         node.answer = lambda message, _: [] if isinstance(message, ClaimGroup) else None
     group = store.group()
-    until(store, lambda: bool(server.cluster.groups.members))
+    until(lambda: bool(server.cluster.groups.members), meanwhile=store.pause)
 
     status = store.call(store.store.group_status, "mailer")
 
@@ -267,7 +261,7 @@ def test_the_lag_includes_the_partitions_that_a_group_has_not_claimed(store: Any
     for node in server.cluster.nodes:
         node.answer = lambda message, _: [] if type(message) is ClaimGroup and message.partition == unclaimed else None
     group = store.group()
-    until(store, lambda: bool(server.cluster.groups.by_place))
+    until(lambda: bool(server.cluster.groups.by_place), meanwhile=store.pause)
 
     [listed] = store.call(store.store.groups)
     store.call(group.close, timeout=0.01)
@@ -358,7 +352,7 @@ def test_closing_waits_until_the_cluster_knows(store: Any, server: Any) -> None:
 
 def test_closing_does_not_wait_for_ever(store: Any, server: Any) -> None:
     group = store.group()
-    until(store, lambda: len(group.partitions) == 4)
+    until(lambda: len(group.partitions) == 4, meanwhile=store.pause)
     for node in server.cluster.nodes:
         node.paused = True
 
@@ -376,7 +370,7 @@ def test_closing_does_not_wait_for_ever(store: Any, server: Any) -> None:
 @pytest.mark.slow
 def test_members_share_partitions(store: Any, server: Any, make_store: Any) -> None:
     group = store.group()
-    until(store, lambda: len(group.partitions) == 4)
+    until(lambda: len(group.partitions) == 4, meanwhile=store.pause)
     other = make_store(server.addresses)
     second = other.group()
 
@@ -384,11 +378,11 @@ def test_members_share_partitions(store: Any, server: Any, make_store: Any) -> N
         other.pause()
         return (len(group.partitions), len(second.partitions)) == (2, 2)
 
-    until(store, both)
+    until(both, meanwhile=store.pause)
 
     assert sorted(group.partitions + second.partitions) == [1, 2, 3, 4]
     other.end(second)
-    until(store, lambda: len(group.partitions) == 4)
+    until(lambda: len(group.partitions) == 4, meanwhile=store.pause)
     other.close()
     store.end(group)
 
@@ -404,7 +398,7 @@ def test_a_member_leaves_once_it_and_its_deliveries_are_unreferenced(store: Any,
     del delivery
 
     assert taken
-    until(store, lambda: not state(server, partition).owner)
+    until(lambda: not state(server, partition).owner, meanwhile=store.pause)
     assert state(server, partition).checkpoint == 1
 
 
@@ -416,7 +410,7 @@ def test_an_event_that_its_program_has_dropped_without_a_verdict_has_failed(stor
 
     del group, delivery
 
-    until(store, lambda: not dropped.owner)
+    until(lambda: not dropped.owner, meanwhile=store.pause)
     assert {position: count for position, (count, _) in dropped.attempts.items()} == {1: 1}
 
 
@@ -509,9 +503,7 @@ def test_threads_share_a_group_and_streams_stay_in_order(server: Any) -> None:
             thread.start()
         for future in appended:
             future.result(WAIT_MAX_S)
-        deadline_s = time.monotonic() + WAIT_MAX_S
-        while sum(map(len, seen.values())) < 400 and time.monotonic() < deadline_s:
-            time.sleep(0.005)
+        until(lambda: sum(map(len, seen.values())) >= 400)
         group.close()
         for thread in threads:
             thread.join(WAIT_MAX_S)

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from client_lab.both_shells import AsyncioShell, BlockingShell
+from waiting import until_async
 
 import rewind
 from rewind import NewEvent
@@ -153,9 +154,7 @@ def test_an_asyncio_store_is_closed_once_nothing_of_it_is_held(server: Any, name
         with pytest.warns(ResourceWarning, match="unclosed <AsyncStore"):  # noqa: PT031 - either may be the last
             del holder
             gc.collect(0)
-        async with asyncio.timeout(20):
-            while not engine._sockets.closed:  # noqa: ASYNC110 - nothing signals it
-                await asyncio.sleep(0.005)
+        await until_async(lambda: engine._sockets.closed, limit_s=20)
         return future.result().version
 
     assert asyncio.run(run()) == 2

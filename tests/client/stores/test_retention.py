@@ -3,8 +3,7 @@
 import asyncio
 import itertools
 import logging
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -12,7 +11,7 @@ from unittest.mock import patch
 from uuid import uuid4
 
 import pytest
-from client_lab.both_shells import PAUSE_S
+from waiting import until
 
 import rewind
 from rewind import NO_STREAM, EventsDeleted, NewEvent
@@ -52,11 +51,6 @@ def clicks(memory: MemoryCluster) -> Iterator[Clicks]:
     with rewind.connect(memory.url) as store:
         name = store.create_context(f"clicks-{next(NUMBERS)}").name
         yield Clicks(store.with_context(name), name)
-
-
-def until(condition: Callable[[], object]) -> None:
-    while not condition():
-        time.sleep(PAUSE_S)
 
 
 def positions(events: Any) -> list[int]:

@@ -1,11 +1,11 @@
 """A subscription to one stream that starts after a version: its first checkpoint, and the warning about retention."""
 
-import time
 from unittest.mock import patch
 from uuid import uuid4
 
 import pytest
-from client_lab.both_shells import PAUSE_S, AsyncioShell, BlockingShell
+from client_lab.both_shells import AsyncioShell, BlockingShell
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -70,8 +70,7 @@ def test_expired_events_of_other_streams_do_not_overtake_the_first_checkpoint(
     store.append("other", THREE)
     store.append("s", THREE)
     store.set_retention(context, max_events=3)
-    while store.version("other"):
-        time.sleep(PAUSE_S)
+    until(lambda: store.version("other") == 0)
     store.set_retention(context, max_events=100)
 
     assert version_after(store, first_checkpoint(after)) == first
@@ -92,8 +91,7 @@ def test_the_first_checkpoint_after_the_last_expired_version_skips_truncated_one
     store.append("s", THREE)
     store.append("s", THREE)
     store.set_retention(context, max_events=3)
-    while next(iter(store.read("s", after=None))).version < 4:
-        time.sleep(PAUSE_S)
+    until(lambda: next(iter(store.read("s", after=None))).version >= 4)
     store.set_retention(context, max_events=100)
     store.truncate_stream("s", before=6)
 

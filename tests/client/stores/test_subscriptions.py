@@ -4,12 +4,13 @@ import asyncio
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 from client_lab.both_shells import AsyncioShell, BlockingShell
 from client_lab.threads import submit_with_callback
+from waiting import until
 
 import rewind
 from rewind import ANY, NOW, NewEvent
@@ -71,13 +72,6 @@ def store(server: Any, make_store: Any) -> Iterator[Any]:
 
 def event(kind: str = "T", data: bytes = b"") -> NewEvent:
     return NewEvent(kind, data)
-
-
-def until(store: Any, condition: Callable[[], bool]) -> None:
-    deadline_s = time.monotonic() + WAIT_MAX_S
-    while not condition():
-        assert time.monotonic() < deadline_s, "it never came to pass"
-        store.pause()
 
 
 def places(events: list[Any]) -> list[tuple[int, int]]:
@@ -145,9 +139,9 @@ def test_polls_that_never_wait_get_events_and_move_past_those_left_out(store: An
     found: list[Any] = []
 
     token = store.append("a", event("A"), event("B")).token
-    until(store, lambda: found.extend(store.poll(subscription, timeout=0)) or bool(found))
+    until(lambda: found.extend(store.poll(subscription, timeout=0)) or bool(found), meanwhile=store.pause)
     later = store.append("b", event("B")).token
-    until(store, lambda: rewind.has_reached(subscription.checkpoint, later))
+    until(lambda: rewind.has_reached(subscription.checkpoint, later), meanwhile=store.pause)
 
     assert [each.type for each in found] == ["A"]
     assert rewind.has_reached(subscription.checkpoint, token)
@@ -197,7 +191,7 @@ def test_an_unreferenced_subscription_ends(store: Any, server: Any) -> None:
 
     del subscription
 
-    until(store, lambda: not any(node.feeds.served for node in server.cluster.nodes))
+    until(lambda: not any(node.feeds.served for node in server.cluster.nodes), meanwhile=store.pause)
 
 
 def test_now_means_what_is_appended_once_it_has_begun(store: Any) -> None:
@@ -236,7 +230,7 @@ def test_types_and_prefixes_filter_and_checkpoints_move_on(store: Any) -> None:
 
     assert places(read) == places(taken)
     assert {(each.type, each.stream.split("-")[0]) for each in read} == {("B", "order")}
-    until(store, lambda: subscription.caught_up)
+    until(lambda: subscription.caught_up, meanwhile=store.pause)
     positions = [int(place.split(":")[1]) for place in subscription.checkpoint.split("/")[2].split(",")]
     assert sum(positions) == 24
     store.end(subscription)
@@ -252,7 +246,7 @@ def test_a_subscription_says_when_it_has_caught_up(store: Any) -> None:
     store.take(subscription, 1)
 
     assert not early
-    until(store, lambda: subscription.caught_up)
+    until(lambda: subscription.caught_up, meanwhile=store.pause)
     store.end(subscription)
 
 
@@ -369,9 +363,7 @@ def test_another_thread_ends_a_waiting_subscription(server: Any) -> None:
         seen: list[Any] = []
         waiting = threading.Thread(target=lambda: seen.extend(subscription))
         waiting.start()
-        deadline_s = time.monotonic() + WAIT_MAX_S
-        while not seen and time.monotonic() < deadline_s:
-            time.sleep(0.005)
+        until(lambda: seen)
 
         subscription.close()
         waiting.join(WAIT_MAX_S)

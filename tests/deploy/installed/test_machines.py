@@ -30,7 +30,7 @@ from installing.deploy_files import (
 )
 from installing.images import Buildah
 from manual import block
-from real_nodes.cluster import eventually
+from waiting import until
 
 HOSTS = ("a.example", "b.example", "c.example")
 CLONE = f"{ROOT}:/clone:ro"
@@ -81,7 +81,7 @@ class Machines:
         return [each["metric"] for each in answer["data"]["result"] if each["value"][1] != "NaN"]
 
     def wait_answered(self, query: str) -> None:
-        eventually(lambda: bool(self.ask(query)), f"Prometheus has an answer to {query}", poll_s=COMMAND_POLL_S)
+        until(lambda: bool(self.ask(query)), f"Prometheus has an answer to {query}", poll_s=COMMAND_POLL_S)
 
 
 def before_systemctl(lines: list[str]) -> list[str]:

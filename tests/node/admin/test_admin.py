@@ -6,14 +6,14 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
 from node_cores.http_api import WAIT_MAX_S, application, request, snapshot
 from starlette.types import ASGIApp
+from waiting import until
 
 from rewind_node.admin.process import RESTART_INTERVAL_S, AdminProcess, bind, snapshot_when_removed
 from rewind_node.admin.routes import State
@@ -216,13 +216,6 @@ def get(port: int, path: str) -> tuple[int, str]:
         connection.close()
 
 
-def eventually(condition: Callable[[], bool]) -> None:
-    give_up = time.monotonic() + WAIT_MAX_S
-    while not condition():
-        assert time.monotonic() < give_up, "it never came to that"
-        time.sleep(0.02)
-
-
 @pytest.fixture
 def port() -> int:
     return free_port()
@@ -240,7 +233,7 @@ def test_what_is_published_is_served(admin: AdminProcess, port: int) -> None:
 
     assert admin.publish(snapshot(cluster_id="c2"))
 
-    eventually(lambda: get(port, "/livez")[0] == 200)
+    until(lambda: get(port, "/livez")[0] == 200)
     assert json.loads(get(port, "/api/status")[1])["cluster_id"] == "c2"
 
 
@@ -249,9 +242,9 @@ def test_a_snapshot_larger_than_the_pipe_arrives_in_pieces(admin: AdminProcess, 
     large = "x" * 3_000_000
 
     assert admin.publish(snapshot(cluster_id=large))
-    eventually(admin._flush)
+    until(admin._flush)
 
-    eventually(lambda: get(port, "/livez")[0] == 200)
+    until(lambda: get(port, "/livez")[0] == 200)
     assert json.loads(get(port, "/api/status")[1])["cluster_id"] == large
 
 
@@ -267,8 +260,8 @@ def test_a_process_that_does_not_read_costs_snapshots_and_no_time(admin: AdminPr
 
     assert taken[0]
     assert not taken[-1]
-    eventually(lambda: admin.publish(snapshot(cluster_id="last")))
-    eventually(lambda: '"cluster_id":"last"' in get(port, "/api/status")[1])
+    until(lambda: admin.publish(snapshot(cluster_id="last")))
+    until(lambda: '"cluster_id":"last"' in get(port, "/api/status")[1])
 
 
 @pytest.mark.processes
@@ -276,7 +269,7 @@ def test_a_process_that_died_is_started_again_but_not_at_once(admin: AdminProces
     first = admin.pid
     assert first is not None
     os.kill(first, signal.SIGKILL)
-    eventually(lambda: not admin.publish(snapshot()) and admin.pid is None)
+    until(lambda: not admin.publish(snapshot()) and admin.pid is None)
 
     at_once = admin.publish(snapshot())
     clock.now_s += RESTART_INTERVAL_S
@@ -285,7 +278,7 @@ def test_a_process_that_died_is_started_again_but_not_at_once(admin: AdminProces
     assert not at_once
     assert later
     assert admin.pid not in (None, first)
-    eventually(lambda: get(port, "/livez")[0] == 200)
+    until(lambda: get(port, "/livez")[0] == 200)
 
 
 @pytest.mark.processes
@@ -310,7 +303,7 @@ def test_signals_for_the_node_leave_its_admin_process_alone(admin: AdminProcess,
     os.kill(pid, signal.SIGINT)
 
     admin.publish(snapshot())
-    eventually(lambda: get(port, "/livez")[0] == 200)
+    until(lambda: get(port, "/livez")[0] == 200)
     assert admin.pid == pid
 
 

@@ -10,6 +10,7 @@ import pytest
 import trustme
 from cryptography.hazmat.primitives import serialization
 from node_cores.http_api import LIVEZ, OK, WAIT_MAX_S, Http, application, snapshot, until_closed
+from waiting import until_async
 
 from rewind_cluster.access.tls import Certificate, read_certificate
 from rewind_node.admin import connections
@@ -120,8 +121,7 @@ async def test_a_connection_that_does_not_read_its_answer_is_closed(state, monke
         reader, writer = await http.connect()
         writer.write(STATUS)
         await asyncio.wait_for(reader.readexactly(1), WAIT_MAX_S)
-        while http.open_count:  # noqa: ASYNC110 - uvicorn has no event for this
-            await asyncio.sleep(0.01)
+        await until_async(lambda: not http.open_count)
 
 
 @pytest.mark.asyncio

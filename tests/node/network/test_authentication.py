@@ -3,12 +3,12 @@
 import random
 import select
 import socket
-import time
 from contextlib import ExitStack, suppress
 
 import pytest
 import zmq
 from structlog.testing import capture_logs
+from waiting import until
 
 from rewind_cluster.access.dialling import ConnectionAttempts, Curve, HandshakeFailure, Port, probe
 from rewind_cluster.access.keys import ClusterKey, KeyPair
@@ -19,7 +19,6 @@ from rewind_node.network.transport import Transport
 KEY, OTHER = ClusterKey.of("ab" * 32), ClusterKey.of("cd" * 32)
 AS_ADMINISTRATOR, AS_NODE = Curve(KEY.clients_port.public, KEY.administrator), Curve(KEY.peers_port.public, KEY.node)
 CLIENTS, PEERS = 0, 1
-WAIT_MAX_S = 60
 GREETING_BYTES, HELLO_BYTES, INITIATE_BYTES = 64, 202, 290
 
 
@@ -44,11 +43,7 @@ class Ports:
         self.transport.receive(ready, *[lambda *message: self.heard.append(message)] * 2)
 
     def until(self, condition, *others):
-        give_up = time.monotonic() + WAIT_MAX_S
-        while not condition():
-            assert time.monotonic() < give_up
-            for each in (self, *others):
-                each.turn()
+        until(condition, meanwhile=lambda: [each.turn() for each in (self, *others)])
 
     def knock(self, address, way, text=b"knock"):
         """Dial and send; return something that shows whether the connection has ended."""

@@ -4,19 +4,18 @@ import os
 import resource
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
 import pytest
 import zmq
+from waiting import until
 
 from rewind_node.exits import UsageError
 from rewind_node.network import descriptor_reserve
 from rewind_node.network.descriptor_reserve import DescriptorReserve
 from rewind_node.network.transport import Transport
 
-WAIT_MAX_S = 30.0
 LIMIT = 200
 CROWD = (
     "import resource, socket, sys\n"
@@ -37,13 +36,6 @@ def limit_to(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[int], None]]
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def eventually(condition: Callable[[], bool], meanwhile: Callable[[], object] = lambda: time.sleep(0.01)) -> None:
-    give_up = time.monotonic() + WAIT_MAX_S
-    while not condition():
-        assert time.monotonic() < give_up, "it never came to that"
-        meanwhile()
-
-
 class Door:
     """The sockets of a node whose clients are let in and kept out by a reserve."""
 
@@ -54,7 +46,7 @@ class Door:
         self.heard: list[bytes] = []
 
     def until(self, condition: Callable[[], bool]) -> None:
-        eventually(condition, self._turn)
+        until(condition, meanwhile=self._turn)
 
     def _turn(self) -> None:
         self.reserve.check(self.transport.admit_clients)
@@ -97,7 +89,7 @@ def test_a_connection_flood_takes_no_descriptor_of_the_reserve_and_ends_no_conne
         door.until(lambda: door.heard == [b"early"])
 
         with crowd_at(door.address):
-            eventually(nothing_can_be_opened)  # the node has not looked meanwhile
+            until(nothing_can_be_opened)  # the node has not looked meanwhile
             door.until(lambda: door.reserve.is_in_use)
             with ExitStack() as files:
                 for _ in range(door.reserve.size - door.reserve.queue_max - 1):

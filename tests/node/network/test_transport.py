@@ -13,6 +13,7 @@ import zmq
 from fakes.proxy import running_proxy
 from fakes.restartable_router import TIMEOUT_MS, RestartableRouter
 from name_lookups import replace_lookups
+from waiting import until
 
 from rewind_node.network import links
 from rewind_node.network.frames import BULK_SUFFIX
@@ -31,16 +32,16 @@ class Linked:
         self._address = address
 
     def until(self, condition: Callable[[], bool]) -> None:
-        give_up = time.monotonic() + WAIT_MAX_S
-        while not condition():
-            assert time.monotonic() < give_up, self.told
-            self.transport.dial({self._address})
-            self.transport.receive_links(
-                self.transport.poll(10_000),
-                lambda _: self.told.append("up"),
-                lambda _: self.told.append("down"),
-                lambda _, frames: self.told.append(b" ".join(frames).decode()),
-            )
+        until(condition, lambda: f"more is reported than {self.told}", meanwhile=self._turn)
+
+    def _turn(self) -> None:
+        self.transport.dial({self._address})
+        self.transport.receive_links(
+            self.transport.poll(10_000),
+            lambda _: self.told.append("up"),
+            lambda _: self.told.append("down"),
+            lambda _, frames: self.told.append(b" ".join(frames).decode()),
+        )
 
     def send(self, *frames: bytes) -> None:
         self.transport.send_links([(self._address, list(frames))])

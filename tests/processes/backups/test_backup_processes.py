@@ -14,8 +14,9 @@ from datetime import datetime
 
 import pytest
 from long_runs import scaled
-from real_nodes.cluster import WAIT_MAX_S, eventually
+from real_nodes.cluster import WAIT_MAX_S
 from real_nodes.keyed_cluster import KeyedCluster, command, key_command
+from waiting import until
 
 import rewind
 from rewind_cluster.backups.chains import chains_in
@@ -111,13 +112,13 @@ def test_two_runs_at_once_that_are_killed_lose_no_reported_recovery_point(cluste
             before = set(repository.glob("*/*"))
             with repeating(cluster, repository, outputs[1], "--full", "--keep", "0s"):
                 # A new folder shows that it is writing. The steps that follow take some tens of milliseconds.
-                eventually(lambda before=before: set(repository.glob("*/*")) - before, "a new chain is written")
+                until(lambda before=before: set(repository.glob("*/*")) - before, "a new chain is written")
                 time.sleep(chance.choice((0.01, 0.1)) * chance.random())
             if number % 6 == 2:
                 cluster.kill(node := cluster.leader(1))
                 cluster.start_node(node)
         count = len(points_in(outputs[0]))
-        eventually(lambda: len(points_in(outputs[0])) > count + 1, "the other run goes on")
+        until(lambda: len(points_in(outputs[0])) > count + 1, "the other run goes on")
 
     assert_restorable(repository, [point for output in outputs for point in points_in(output)], timestamps)
     assert backup(cluster, "run", repository, "--keep", "0s").code == 0
@@ -129,17 +130,17 @@ def test_every_outlasts_failures_and_the_age_survives_a_restart_of_all_nodes(clu
     errors = output.with_suffix(".err")
 
     with repeating(cluster, repository, output) as process:
-        eventually(lambda: points_in(output), "there is a recovery point")
+        until(lambda: points_in(output), "there is a recovery point")
         repository.rename(away)
-        eventually(lambda: "not an existing directory" in errors.read_text(), "the failure is logged")
+        until(lambda: "not an existing directory" in errors.read_text(), "the failure is logged")
         cluster.kill_all()
-        eventually(lambda: "no answer" in errors.read_text(), "the next failure is logged")
+        until(lambda: "no answer" in errors.read_text(), "the next failure is logged")
         reported = points_in(output)
         restart(cluster)
         status = json.loads(command("--servers", cluster.servers, "--json", "status").out)
-        eventually(lambda: b"\nrewind_backup_age_seconds " in metrics_of(cluster.nodes[0]), "the metric is served")
+        until(lambda: b"\nrewind_backup_age_seconds " in metrics_of(cluster.nodes[0]), "the metric is served")
         away.rename(repository)
-        eventually(lambda: len(points_in(output)) > len(reported), "there is another recovery point")
+        until(lambda: len(points_in(output)) > len(reported), "there is another recovery point")
         process.terminate()
 
         assert process.wait(WAIT_MAX_S) == 0

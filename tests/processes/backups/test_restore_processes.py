@@ -17,10 +17,11 @@ from typing import Any, NamedTuple
 
 import pytest
 from long_runs import scaled
-from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
+from real_nodes.cluster import WAIT_MAX_S, RealCluster
 from real_nodes.keyed_cluster import KeyedCluster, command, key_command
 from real_nodes.program import flags_of
 from real_nodes.s3_server import BUCKET
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -60,7 +61,7 @@ class Load(threading.Thread):
 
     def go_on(self, appends=10):
         goal = len(self.acknowledged) + appends
-        eventually(lambda: len(self.acknowledged) >= goal, f"{appends} more appends are acknowledged")
+        until(lambda: len(self.acknowledged) >= goal, f"{appends} more appends are acknowledged")
 
 
 @contextmanager
@@ -246,17 +247,17 @@ def test_four_seeds_take_shares_and_have_all_replicas_from_the_start(source: Sou
 
 
 def test_an_earlier_time_has_all_that_was_acknowledged_and_no_effect_without_its_cause(source: Source, tmp_path: Path):
-    until, acknowledged = source.early
-    until_us = (datetime.fromisoformat(until) - EPOCH) // MICROSECOND
+    early, acknowledged = source.early
+    early_us = (datetime.fromisoformat(early) - EPOCH) // MICROSECOND
     all_events = source.seen["default"]["events"]
     with new_cluster(source, tmp_path / "one", 1) as cluster:
-        restore(source.directory, cluster, "--backup-key", source.backup_key, "--until", until)
+        restore(source.directory, cluster, "--backup-key", source.backup_key, "--until", early)
         with connect(cluster.serve(), cluster.key) as store:
             events = events_of(store)
-            assert (store.status()["origin"]["time"], store.status()["backup"]) == (until, None)
+            assert (store.status()["origin"]["time"], store.status()["backup"]) == (early, None)
 
     streams = {event.stream for event in events}
-    assert events == [event for event in all_events if microseconds(event.timestamp) <= until_us] != all_events
+    assert events == [event for event in all_events if microseconds(event.timestamp) <= early_us] != all_events
     assert set(acknowledged) <= streams
     assert {stream.replace("effect", "cause").partition("/")[0] for stream in streams} <= streams
 
@@ -319,7 +320,7 @@ def consume(source, events: list[rewind.Event], goal: int) -> None:
             assert isinstance(item, rewind.Event) or item.ack()
         return len(events) >= goal
 
-    eventually(has_enough, f"{goal} events have arrived")
+    until(has_enough, f"{goal} events have arrived")
 
 
 def test_a_switch_to_split_standbys_gives_subscribers_and_groups_each_event_once(make_cluster, tmp_path: Path):

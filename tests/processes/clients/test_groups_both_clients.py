@@ -6,7 +6,8 @@ from typing import Any, Self
 from uuid import uuid4
 
 import pytest
-from real_nodes.cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster
+from waiting import until
 
 import rewind
 from rewind import ANY, NOW, NewEvent
@@ -139,7 +140,7 @@ def test_failures_are_counted_and_in_the_end_parked_and_replayed(join: Any, oper
         replayed = member.take()
         assert member.say(replayed.ack)
         nothing_parked = member.meanwhile(lambda: not operator.parked("mailer"))
-        eventually(nothing_parked, "the replay is acknowledged")
+        until(nothing_parked, "the replay is acknowledged")
 
     reported = [(each.event.version, each.attempt) for each in (first, second, third, replayed)]
     assert reported == [(1, 1), (1, 2), (2, 1), (1, 1)]
@@ -166,7 +167,7 @@ def test_a_new_group_begins_now_and_filters(join: Any, operator: rewind.Store) -
         delivery = member.take()
         assert member.say(delivery.ack)
         all_settled = member.meanwhile(lambda: operator.group_status("mailer").lag == 0)
-        eventually(all_settled, "what was filtered out is settled")
+        until(all_settled, "what was filtered out is settled")
 
     assert (delivery.event.stream, delivery.event.version) == ("b", 6)
     operator.delete_group("mailer")
@@ -180,6 +181,6 @@ def test_members_share_the_partitions(join: Any, operator: rewind.Store, context
         def is_shared() -> bool:
             return sorted((first.partitions(), second.partitions())) == [in_use // 2, in_use - in_use // 2]
 
-        eventually(first.meanwhile(is_shared), "the partitions are shared out")
+        until(first.meanwhile(is_shared), "the partitions are shared out")
 
     assert in_use in (1, PARTITIONS)

@@ -8,8 +8,9 @@ import pytest
 from app_examples.domain import CODEC, append
 from gateways.running import Caller, in_thread
 from gateways.workers import Worker, receipts
-from real_nodes.cluster import WAIT_MAX_S, eventually
+from real_nodes.cluster import WAIT_MAX_S
 from real_nodes.runbook import put_back, take_snapshot
+from waiting import until
 
 import rewind
 from rewind.app import Memory, Projection
@@ -73,7 +74,7 @@ def test_every_reader_gets_the_error_and_no_later_event(make_cluster, monkeypatc
         for reader in readers:
             with pytest.raises(rewind.EventsLost):
                 take(reader, 1)
-        eventually(lambda: isinstance(view.error, rewind.EventsLost), "the projection has the error")
+        until(lambda: isinstance(view.error, rewind.EventsLost), "the projection has the error")
         with pytest.raises(rewind.EventsLost):
             view.__exit__(None)
         while rest := sent.page():
@@ -107,11 +108,11 @@ def test_a_projection_that_retries_during_the_revert_gets_the_error_and_no_later
         take_snapshot(cluster, cluster.nodes[0])
         view.wait_for(append(store, "s", *range(LOST)).token, timeout=WAIT_MAX_S)
         outage.append(True)
-        eventually(lambda: isinstance(view.error, sqlite3.OperationalError), "the projection retries")
+        until(lambda: isinstance(view.error, sqlite3.OperationalError), "the projection retries")
         begin_second_history(cluster)
 
         outage.clear()
-        eventually(lambda: not view.is_running or len(applied) > LOST, "the projection has tried again")
+        until(lambda: not view.is_running or len(applied) > LOST, "the projection has tried again")
 
         with pytest.raises(rewind.EventsLost):
             view.__exit__(None)

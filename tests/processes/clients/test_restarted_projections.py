@@ -8,11 +8,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from app_examples.domain import CODEC, WAIT_S, append, commands_on, ring, until
+from app_examples.domain import CODEC, WAIT_S, append, commands_on, ring
 from postgresql import postgresql_server
 from real_nodes.keyed_cluster import command
 from real_nodes.last_release import last_release
 from real_nodes.runbook import put_back, take_snapshot
+from waiting import until
 
 import rewind
 from rewind.app import Memory, Projection, Timer, Timers

@@ -12,8 +12,9 @@ from contextlib import ExitStack
 import duckdb
 import pyarrow.parquet as pq
 import pytest
-from real_nodes.cluster import WAIT_MAX_S, eventually
+from real_nodes.cluster import WAIT_MAX_S
 from real_nodes.keyed_cluster import command
+from waiting import until
 
 import rewind
 from rewind import NewEvent, arrow
@@ -55,7 +56,7 @@ def start(node, tmp_path):
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_ends_a_query_whose_pipe_is_full_and_leaves_no_files(start, tmp_path, number):
     process = start(f"select repeat('x', 5000) {ENDLESS}")
-    eventually(lambda: any(fcntl.ioctl(process.stdout, termios.FIONREAD, bytes(4))), "nothing is printed")
+    until(lambda: any(fcntl.ioctl(process.stdout, termios.FIONREAD, bytes(4))), "nothing is printed")
 
     process.send_signal(number)
 
@@ -74,7 +75,7 @@ def test_a_terminal_shows_progress_and_ctrl_c_ends_a_scan_that_gets_no_answer(st
     screen, terminal = pty.openpty()
     process = start("from events; copy (select 1) to 'begun.csv';" + "select max(data) from events;" * 2000, terminal)
     os.close(terminal)
-    eventually((tmp_path / "begun.csv").exists, "the query does not begin")
+    until((tmp_path / "begun.csv").exists, "the query does not begin")
 
     with node.unavailable(), os.fdopen(screen, "rb", buffering=0) as output:
         shown = b""

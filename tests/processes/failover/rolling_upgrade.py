@@ -12,9 +12,9 @@ from subprocess import PIPE
 
 import pytest
 from fork_server import python_with
-from real_nodes.cluster import eventually
 from real_nodes.keyed_cluster import command
 from real_nodes.runbook import put_back, take_snapshot
+from waiting import until
 
 import rewind
 from rewind_cluster import feature_levels
@@ -99,7 +99,7 @@ class Writers(ExitStack):
     def wait_for_more(self):
         """Wait until each writer has written to all its streams again."""
         wanted = {path: path.read_text().count("default") + 4 for path in self._processes}
-        eventually(
+        until(
             lambda: self.acknowledged() and all(path.read_text().count("default") >= wanted[path] for path in wanted),
             "all writers have written more",
         )
@@ -171,7 +171,7 @@ def test_the_last_release_is_upgraded_node_by_node_and_its_data_and_backup_open(
             assert restart(node, version) == ERASED
         assert cluster.status()["level"] == old_level
         old_command("settings", "hold-level", "no")
-        eventually(lambda: cluster.status()["level"] == feature_levels.PROGRAM, "the level has risen")
+        until(lambda: cluster.status()["level"] == feature_levels.PROGRAM, "the level has risen")
         writers.wait_for_more()
         assert erase_name(cluster) == restart(cluster.leader(1), new) == ERASED
         old_command("backup", "run", tmp_path / "by old client")
@@ -189,7 +189,7 @@ def test_the_last_release_is_upgraded_node_by_node_and_its_data_and_backup_open(
     program[:] = old
     cluster.start_node(first)
     if old_level < feature_levels.PROGRAM:
-        eventually(lambda: first.process.poll() == 6, "the old version refuses the data")
+        until(lambda: first.process.poll() == 6, "the old version refuses the data")
     else:
         cluster.wait_serving()
 
@@ -227,7 +227,7 @@ def test_a_machine_that_goes_back_during_an_upgrade_rejoins_and_no_reader_notice
                 start(node, new)
             put_back(cluster, reverted)
             start(reverted, old if is_reverted_old else new)
-            eventually(lambda: (cluster.status_of(reverted) or {}).get("node_id", former) != former, "it rejoins")
+            until(lambda: (cluster.status_of(reverted) or {}).get("node_id", former) != former, "it rejoins")
             assert command("--servers", others[0].address, "--timeout", 60, "status", "--wait").code == 0
         assert stored(cluster) == sorted(writers.acknowledged())
         assert command("--servers", others[0].address, "status", "--without", reverted.name, "--wait").code == 0

@@ -25,10 +25,10 @@ from app_examples.domain import (
     run_effects,
     run_worker,
     stored,
-    until,
 )
 from long_runs import scaled
 from real_nodes.keyed_cluster import command
+from waiting import until
 
 import rewind
 from rewind.app import Erased, Projection, Timer, Timers, sqlite

@@ -14,8 +14,9 @@ import duckdb
 import pytest
 from fork_server import python_with
 from node_storage.searching import files_with
-from real_nodes.cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster
 from real_nodes.keyed_cluster import command
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -117,10 +118,10 @@ def test_deleted_data_leaves_all_files_and_the_backup_although_nodes_are_killed(
             down, killed = cluster.nodes[2], cluster.nodes[0]
             cluster.kill(down)
             delete_secrets(store)
-            eventually(lambda: stages(store) == {("down", (down.name,))}, "the node that is down is named")
+            until(lambda: stages(store) == {("down", (down.name,))}, "the node that is down is named")
             assert run(cluster, "deletions").code == 1
             with store.with_context("expiring") as expiring:
-                eventually(lambda: len(list(expiring.read("stream", after=None))) == 1, "events expire", GONE_MAX_S)
+                until(lambda: len(list(expiring.read("stream", after=None))) == 1, "events expire", limit_s=GONE_MAX_S)
             cluster.start_node(down)
             cluster.wait_serving()
             assert run(cluster, "settings", "compression", "off").code == 0
@@ -214,7 +215,7 @@ def test_events_that_a_released_version_wrote_leave_all_files_after_the_upgrade(
         return False
 
     with rewind.connect(cluster.serve().url, timeout=60) as store:
-        eventually(erase, "the feature level allows deletions")
+        until(erase, "the feature level allows deletions")
         store.truncate_stream("truncated", before=4)
         store.delete_stream("deleted")
         if version == "0.1.0":
@@ -243,7 +244,7 @@ def test_a_corrupt_key_that_no_reader_needs_does_not_keep_deleted_data_on_the_di
             store.append(f"stream-{number}", NewEvent("Public", bytes(14_000)))
         for _ in range(100):  # The positions then have several blocks.
             store.append("small", NewEvent("Small", b""))
-        eventually(lambda: cluster.status()["level"] >= COMPRESSION, "the cluster has its level")
+        until(lambda: cluster.status()["level"] >= COMPRESSION, "the cluster has its level")
     cluster.stop()
     file = cluster.nodes[0].directory / "shard-0" / "data.mdb"
     with closing(LmdbEngine.open(file.parent)) as engine:
@@ -261,7 +262,7 @@ def test_a_corrupt_key_that_no_reader_needs_does_not_keep_deleted_data_on_the_di
         assert files_with_word(cluster)
         store.erase("erased", versions=[1])
 
-        eventually(lambda: not stages(store), "the deleted data is gone", GONE_MAX_S)
+        until(lambda: not stages(store), "the deleted data is gone", limit_s=GONE_MAX_S)
 
         assert files_with_word(cluster) == []
         assert sum(event.type == "Public" for event in store.read_all()) == 60
@@ -299,8 +300,8 @@ def test_a_full_disk_takes_appends_again_after_a_deletion_and_shrinks_once_it_ha
             written = fill(store, first)
             assert files_with_word(cluster)
             store.delete_context("first")
-            eventually(lambda: stages(store) == {("no-space", (node.name,))}, "the node lacks room", GONE_MAX_S)
-            eventually(takes_appends, "the freed pages are used")
+            until(lambda: stages(store) == {("no-space", (node.name,))}, "the node lacks room", limit_s=GONE_MAX_S)
+            until(takes_appends, "the freed pages are used")
             assert fill(second) > 0.4 * written
         assert any("no room to remove deleted data" in line for line in store.status()["notes"])
         full_bytes = data_file.stat().st_size
@@ -329,10 +330,10 @@ def test_deletions_on_a_full_disk_keep_rows_compressed_although_the_setting_is_o
         assert run(cluster, "settings", "compression", "off").code == 0
         space = os.statvfs(node.directory)
         (filler := node.directory / "filler").write_bytes(bytes(space.f_bavail * space.f_frsize - (4 << 20)))
-        eventually(lambda: "disk space" in (readiness_problem(node) or ""), "the disk is full")
+        until(lambda: "disk space" in (readiness_problem(node) or ""), "the disk is full")
 
         store.delete_stream("doomed")
-        eventually(lambda: stages(store) == {("no-space", (node.name,))}, "the log is compacted", GONE_MAX_S)
+        until(lambda: stages(store) == {("no-space", (node.name,))}, "the log is compacted", limit_s=GONE_MAX_S)
         filler.unlink()
 
         assert run(cluster, "deletions", "--wait").code == 0

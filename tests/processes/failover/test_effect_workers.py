@@ -10,8 +10,9 @@ from typing import NamedTuple
 
 import pytest
 from app_examples import effect_worker
-from app_examples.domain import WAIT_S, until
+from app_examples.domain import WAIT_S
 from long_runs import scaled
+from waiting import until
 
 import rewind
 from rewind.app import Codec

@@ -8,7 +8,8 @@ from uuid import uuid4
 import pytest
 from raw_protocol.appends import AppendPart, AppendRequest, pack_batch
 from raw_protocol.sockets import RawClient
-from real_nodes.cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster
+from waiting import until
 
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.names import slot
@@ -54,7 +55,7 @@ class Retrying:
     def send(self) -> list[object]:
         """Send the append until a leader takes it, and return its answer."""
         answers: list[list[object]] = []
-        eventually(lambda: answers.append(self._send()) or answers[-1][1] != Code.NOT_LEADER, "a leader takes it")
+        until(lambda: answers.append(self._send()) or answers[-1][1] != Code.NOT_LEADER, "a leader takes it")
         assert answers[-1][:2] == [1, Code.OK], answers
         return answers[-1]
 
@@ -81,7 +82,7 @@ def test_the_same_append_gets_its_first_answer_from_every_leader_and_after_resta
 
     leader = cluster.leader(PARTITION)
     cluster.kill(leader)
-    eventually(lambda: cluster.leaders(but=leader).get(PARTITION) not in (None, leader.name), "another one leads")
+    until(lambda: cluster.leaders(but=leader).get(PARTITION) not in (None, leader.name), "another one leads")
     answers.append(retrying.send())
     cluster.start_node(leader)
     cluster.wait_serving()

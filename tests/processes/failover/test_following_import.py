@@ -12,7 +12,7 @@ import psycopg
 import pytest
 from fork_server import python_with
 from postgresql import postgresql_server
-from real_nodes.cluster import eventually
+from waiting import until
 
 import rewind
 
@@ -50,7 +50,7 @@ def test_each_row_arrives_once(cluster, bug):
 
     def await_row(name):
         execute(INSERT, {"name": name})
-        eventually(lambda: follower.poll() is not None or store.version(name), f"the row {name!r} has arrived")
+        until(lambda: follower.poll() is not None or store.version(name), f"the row {name!r} has arrived")
 
     with ExitStack() as stack:
         server = stack.enter_context(postgresql_server())

@@ -14,8 +14,9 @@ import pytest
 from fork_server import python_with
 from long_runs import scaled
 from real_nodes import group_worker
-from real_nodes.cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster
 from real_nodes.group_worker import POISON
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -145,7 +146,7 @@ async def test_every_event_is_handled_though_members_and_a_node_are_killed(
         count = await load
 
     expected = {(f"s{number % STREAMS}", number // STREAMS + 1) for number in range(count)}
-    await asyncio.to_thread(eventually, lambda: set(workers.done()) >= expected, "every event was handled")
+    await asyncio.to_thread(until, lambda: set(workers.done()) >= expected, "every event was handled")
     done = workers.done()
     assert set(done) == expected
     assert_in_order(done)
@@ -159,8 +160,8 @@ def test_an_event_that_kills_its_consumers_is_parked_in_the_end(cluster: RealClu
             store.append(f"s{number}", [NewEvent("T", b"")] * 3)
         workers.start("blocking")
         # A crash is blamed on a partition's lowest in-flight event, so none may be in flight before the poison.
-        eventually(lambda: len(set(workers.done())) == 90, "the first events were handled")
-        eventually(lambda: store.group_status("mailer").lag == 0, "the cluster knows that all was handled")
+        until(lambda: len(set(workers.done())) == 90, "the first events were handled")
+        until(lambda: store.group_status("mailer").lag == 0, "the cluster knows that all was handled")
         deadly = store.append("s7", NewEvent("T", POISON))
         neighbours = [f"s{number}" for number in range(30) if store.partition_of(f"s{number}") == deadly.partition]
         for stream in neighbours:
@@ -174,7 +175,7 @@ def test_an_event_that_kills_its_consumers_is_parked_in_the_end(cluster: RealClu
                 workers.start("blocking")
             return len(set(workers.done())) == 91 + len(neighbours) and store.group_status("mailer").lag == 0
 
-        eventually(all_done, "all but the deadly event were handled", timeout_s=60.0)
+        until(all_done, "all but the deadly event were handled", limit_s=60.0)
         parked = [each.event for each in store.parked("mailer")]
 
     assert [(event.partition, event.position) for event in parked] == [(deadly.partition, deadly.position)]
@@ -191,8 +192,8 @@ def test_a_group_resumes_where_it_was_when_the_whole_cluster_comes_back(
         for number in range(50):
             store.append(f"s{number % 5}", NewEvent("T", b""))
         worker = workers.start(client)
-        eventually(lambda: len(set(workers.done())) == 50, "the first events were handled")
-        eventually(lambda: store.group_status("mailer").lag == 0, "the cluster knows")
+        until(lambda: len(set(workers.done())) == 50, "the first events were handled")
+        until(lambda: store.group_status("mailer").lag == 0, "the cluster knows")
         workers.kill(worker)
 
         cluster.kill_all()
@@ -202,7 +203,7 @@ def test_a_group_resumes_where_it_was_when_the_whole_cluster_comes_back(
         for number in range(50):
             store.append(f"s{number % 5}", NewEvent("T", b""))
         workers.start(client)
-        eventually(lambda: len(set(workers.done())) == 100, "the others were handled")
+        until(lambda: len(set(workers.done())) == 100, "the others were handled")
 
     assert max(Counter(workers.done()).values()) == 1
     assert_in_order(workers.done())

@@ -4,8 +4,8 @@ import json
 import shutil
 
 import pytest
-from real_nodes.cluster import eventually
 from real_nodes.keyed_cluster import command
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -24,7 +24,7 @@ def test_the_last_of_three_disks_gives_all_events_of_a_named_context(cluster):
         cluster.terminate(node)
         shutil.rmtree(node.directory)
     cluster.start_node(cluster.nodes[1])  # an empty replacement answers too, and knows nothing
-    eventually(lambda: cluster.status_of(cluster.nodes[1]) is not None, "the replacement runs")
+    until(lambda: cluster.status_of(cluster.nodes[1]) is not None, "the replacement runs")
     options = ["--servers", cluster.servers, "--timeout", 3]
 
     contexts = command(*options, "--json", "context", "list", "--consistency", "any")
@@ -52,7 +52,7 @@ def test_a_partition_without_a_reachable_replica_is_named_and_the_others_are_exp
         rows = [row for row in cluster.status_of(survivor)["partitions"] if row["partition"] in own]
         return all(row["in_sync"] and {each["applied"] for each in row["replicas"]} == {row["commit"]} for row in rows)
 
-    eventually(has_applied_all, "the survivor has applied everything")
+    until(has_applied_all, "the survivor has applied everything")
     for node in cluster.nodes[1:]:
         cluster.terminate(node)
 

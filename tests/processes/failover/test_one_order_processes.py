@@ -11,8 +11,9 @@ from itertools import count, islice
 
 import pytest
 from chaos.clocks import Clock, compile_shim
-from real_nodes.cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster
 from real_nodes.keyed_cluster import command
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -95,7 +96,7 @@ def appending(cluster):
 
 def wait_for_more(results):
     target = len(results) + 30
-    eventually(lambda: len(results) >= target, "more events are appended")
+    until(lambda: len(results) >= target, "more events are appended")
 
 
 class Tail(subprocess.Popen):
@@ -116,7 +117,7 @@ class Tail(subprocess.Popen):
 
     def wait_for(self, number):
         """Return the lines without their checkpoints, once there are that many."""
-        eventually(lambda: self.file.read_text().count("\n") >= number, f"{self.file.name} has {number} lines")
+        until(lambda: self.file.read_text().count("\n") >= number, f"{self.file.name} has {number} lines")
         return [line | {"checkpoint": None} for line in self.lines()]
 
 
@@ -192,7 +193,7 @@ def test_a_partition_without_a_majority_stops_only_ordered_readers(tmp_path):
         assert len(unordered.wait_for(11)) == 11
         assert len(list(store.read_all(limit=10))) == len(list(store.read_all(limit=10, consistency="any"))) == 10
         reason = "10 events wait for partition 3, which has had no leader for"
-        eventually(lambda: reason in ordered.log.read_text(), "the ordered tail says why it has stopped")
+        until(lambda: reason in ordered.log.read_text(), "the ordered tail says why it has stopped")
         assert len(ordered.lines()) == 1
         cluster.start_node(node)
         store.append(last, EVENT)

@@ -3,7 +3,6 @@
 import multiprocessing
 import os
 import signal
-import time
 from collections import defaultdict
 from contextlib import ExitStack
 from random import Random
@@ -12,6 +11,7 @@ import pytest
 from app_examples.domain import WAIT_S
 from app_examples.stock import ORDERS, STOCK, Ordered, Withdrawn, plant_missing_receipt, run_reactor
 from long_runs import scaled
+from waiting import until
 
 import rewind
 from rewind_node.testing import MemoryCluster
@@ -21,13 +21,6 @@ pytestmark = pytest.mark.processes
 SEEDS = scaled(1)
 SPAWN = multiprocessing.get_context("spawn")
 ITEMS = ["pen", "ink", "nib"]
-
-
-def until(condition, pause_s=0.25):
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(pause_s)
 
 
 class Shop:
@@ -48,11 +41,13 @@ class Shop:
         return process
 
     def play_round(self, number, *, kills_node, freezes=False):
-        until(lambda: sum(bool(member.holds) for member in self.store.group_status("reserve").members) == 2)
+        until(
+            lambda: sum(bool(member.holds) for member in self.store.group_status("reserve").members) == 2, poll_s=0.25
+        )
         before = self.written()
         commands = sum(self.order(f"order-{number}-{n}") for n in range(16))
         enough = before + self.random.randint(commands // 4, commands // 3)
-        until(lambda: self.written() >= enough or not self.store.group_status("reserve").lag, pause_s=0.01)
+        until(lambda: self.written() >= enough or not self.store.group_status("reserve").lag, poll_s=0.01)
         index = self.random.randrange(2)
         victim = self.reactors[index]
         os.kill(victim.pid, signal.SIGSTOP if freezes else signal.SIGKILL)
@@ -62,10 +57,13 @@ class Shop:
             self.cluster.kill(node := self.cluster.leader(self.random.choice(self.partitions())))
             self.cluster.start_node(node)
             self.cluster.wait_serving()
-        until(lambda: not self.store.group_status("reserve").lag)
+        until(lambda: not self.store.group_status("reserve").lag, poll_s=0.25)
         if freezes:  # It goes on with events that the other has long handled.
             os.kill(victim.pid, signal.SIGCONT)
-            until(lambda: sum(bool(member.holds) for member in self.store.group_status("reserve").members) == 2)
+            until(
+                lambda: sum(bool(member.holds) for member in self.store.group_status("reserve").members) == 2,
+                poll_s=0.25,
+            )
         self.check()
 
     def order(self, order):

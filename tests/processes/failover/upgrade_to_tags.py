@@ -12,8 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
 import pytest
-from real_nodes.cluster import eventually
 from real_nodes.keyed_cluster import command
+from waiting import until
 
 import rewind
 from rewind import Condition, Match, NewEvent
@@ -58,7 +58,7 @@ def test_no_condition_goes_unchecked_and_no_tag_unindexed(make_cluster):
 
     def wait_for_more(outcome):
         wanted = outcomes[outcome] + 20
-        eventually(lambda: outcomes[outcome] >= wanted or (writer.done() and writer.result()), f"more of {outcome}")
+        until(lambda: outcomes[outcome] >= wanted or (writer.done() and writer.result()), f"more of {outcome}")
 
     def restart(node, version):
         node.stop()

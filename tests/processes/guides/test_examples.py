@@ -15,7 +15,8 @@ from uuid import uuid4
 
 import pytest
 from fork_server import python_with
-from real_nodes.cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster
+from waiting import until
 
 import rewind
 from rewind.app import Commands
@@ -127,7 +128,7 @@ def test_the_bank_keeps_all_its_money_when_it_is_killed(
     before = sum(events for _, events in balances(bank, store).values())
     process = program("bank", served, "--transfers", "100000")
 
-    eventually(lambda: sum(map(store.version, bank.ACCOUNTS)) > before + 50, "the bank makes transfers")
+    until(lambda: sum(map(store.version, bank.ACCOUNTS)) > before + 50, "the bank makes transfers")
     kill(process)
 
     assert sum(cents for cents, _ in balances(bank, store).values()) == PAID_IN_CENTS
@@ -174,7 +175,7 @@ def test_the_projection_follows_new_events_and_resumes_after_a_kill(
         assert process.stdout is not None
         assert "up to date" in process.stdout.readline()
         goal = store.version("account-ada") + 10
-        eventually(lambda goal=goal: table(file)["ada"][1] > goal, "the projection follows")
+        until(lambda goal=goal: table(file)["ada"][1] > goal, "the projection follows")
         kill(process)
     kill(work)
 

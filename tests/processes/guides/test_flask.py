@@ -9,8 +9,9 @@ from http.client import HTTPConnection
 
 import psutil
 import pytest
-from app_examples.domain import WAIT_S, until
+from app_examples.domain import WAIT_S
 from manual import block, block_files
+from waiting import until
 
 import rewind
 from rewind_node.testing import MemoryCluster

@@ -4,10 +4,11 @@ import json
 
 import pytest
 from manual import block
-from real_nodes.cluster import WAIT_MAX_S, eventually
+from real_nodes.cluster import WAIT_MAX_S
 from real_nodes.keyed_cluster import command
 from real_nodes.runbook import append, stored
 from real_nodes.shell import run_script
+from waiting import until
 
 from rewind_node.tools.local.local_cluster import PROGRAM
 
@@ -46,7 +47,7 @@ def test_machines_are_converted_to_instances_and_back(cluster, start_program):
     convert(cluster, "instances-convert")
     assert members(cluster) == {f"{name}-0": node_id for name, node_id in before.items()}
     others = [start_program(*cluster._flags(node), "--instance", "1") for node in cluster.nodes]
-    eventually(lambda: len(members(cluster)) == 6, "the other instances have joined")
+    until(lambda: len(members(cluster)) == 6, "the other instances have joined")
     assert "all is well" in rewind(cluster, "status", "--wait")
     append(cluster, "Between")
     rewind(cluster, "node", "remove", "n1-1,n2-1,n3-1", "--wait")

@@ -6,7 +6,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from real_nodes.cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster
+from waiting import until
 
 import rewind
 from rewind_node.tools.local.parent_death import dying_with_this_process
@@ -40,15 +41,15 @@ def test_each_customer_gets_one_letter_though_mailers_are_killed(cluster: RealCl
     with start(cluster, "--register", str(CUSTOMERS)) as registering:
         output, _ = registering.communicate(timeout=60)
     first = start(cluster, str(outbox))
-    eventually(lambda: len(letters(outbox)) > 0, "the first mailer writes")
+    until(lambda: len(letters(outbox)) > 0, "the first mailer writes")
 
     kill(first)
     second, third = start(cluster, str(outbox)), start(cluster, str(outbox))
     expected = {f"To: customer{number}@example.org" for number in range(CUSTOMERS) if number % 10 != 9}
-    eventually(lambda: set(letters(outbox)) == expected, "every customer has a letter")
+    until(lambda: set(letters(outbox)) == expected, "every customer has a letter")
     operator = rewind.connect(f"rewind://{cluster.servers}/shop", timeout=30)
     with operator:
-        eventually(lambda: operator.group_status("mailer").lag == 0, "the cluster knows")
+        until(lambda: operator.group_status("mailer").lag == 0, "the cluster knows")
         refused = [event.stream for event in operator.read_all(types=["AddressRefused"])]
 
     kill(second)
@@ -60,9 +61,9 @@ def test_each_customer_gets_one_letter_though_mailers_are_killed(cluster: RealCl
 
 def test_an_interrupted_mailer_hands_over_at_once(cluster: RealCluster, tmp_path: Path) -> None:
     first = start(cluster, "--register", "20", str(tmp_path))
-    eventually(lambda: len(letters(tmp_path)) == 18, "the letters are written")
+    until(lambda: len(letters(tmp_path)) == 18, "the letters are written")
     with rewind.connect(f"rewind://{cluster.servers}/shop", timeout=30) as operator:
-        eventually(lambda: operator.group_status("mailer").lag == 0, "the last customer, who gets none, is refused")
+        until(lambda: operator.group_status("mailer").lag == 0, "the last customer, who gets none, is refused")
 
         first.send_signal(2)
         output, _ = first.communicate(timeout=20)

@@ -7,9 +7,10 @@ from datetime import UTC, datetime, timedelta
 from unittest.mock import MagicMock
 
 import pytest
-from app_examples.domain import WAIT_S, until
+from app_examples.domain import WAIT_S
 from manual import block
 from real_nodes.keyed_cluster import command
+from waiting import until
 
 import rewind
 from rewind.app import Timer

@@ -6,9 +6,10 @@ from datetime import UTC, datetime
 
 import pytest
 from manual import block, manual_text
-from real_nodes.cluster import WAIT_MAX_S, eventually
+from real_nodes.cluster import WAIT_MAX_S
 from real_nodes.keyed_cluster import KeyedCluster, command
 from real_nodes.shell import run_script
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -65,7 +66,7 @@ def test_two_of_three_disks_are_gone_in_a_cluster_with_a_key(tmp_path):
         # A supervisor starts n1 and an empty replacement, which stores the old cluster's ID.
         cluster.start_node(n1)
         cluster.start_node(n2)
-        eventually(lambda: n2.log_file.read_text().count("joined a cluster") == 2, "the replacement has joined")
+        until(lambda: n2.log_file.read_text().count("joined a cluster") == 2, "the replacement has joined")
         cluster.stop()
 
         shown = run("recovery-inspect", n1)
@@ -175,5 +176,5 @@ def test_the_guide_quotes_the_reason_for_which_a_node_waits(make_cluster):
 
     for quoted in ("is neither a seed nor named lost", "no seed has a voter's intact log of partition"):
         assert quoted in manual_text()
-        eventually(lambda: quoted in (readiness_problem(n2) or ""), f"/readyz says {quoted!r}")  # noqa: B023
+        until(lambda: quoted in (readiness_problem(n2) or ""), f"/readyz says {quoted!r}")  # noqa: B023
         assert quoted in n2.log_file.read_text()

@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from signal import SIGTERM
@@ -22,6 +22,7 @@ from chaos.machines import Scratch, Shape, machines, missing_capabilities, start
 from chaos.nodes import DISK_EXIT_CODES, ChaosNode
 from chaos.workload_data import MARKER, new_event
 from manual import block, holds
+from waiting import until
 
 import rewind
 from rewind_node.tools.local import local_cluster
@@ -156,12 +157,6 @@ class Broken:
             time.sleep(POLL_S)
         self.seen.add(sample)
 
-    def until(self, condition: Callable[[], bool], complaint: str) -> None:
-        give_up = time.monotonic() + WAIT_MAX_S
-        while not condition():
-            assert time.monotonic() < give_up, f"timed out waiting until {complaint}"
-            time.sleep(POLL_S)
-
     def append(self, count: int = 60) -> None:
         with rewind.connect(self.world.cluster.servers.split(","), timeout=WAIT_MAX_S) as store:
             for number in range(count):
@@ -191,7 +186,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Broken]:
 def cluster(shared: Broken) -> Broken:
     """Return the shared cluster once it is ready, ignoring its earlier log lines."""
     for node in shared.world.cluster.nodes:
-        shared.until(lambda node=node: shared.world.cluster.readiness_problem(node) is None, f"{node.name} is ready")  # type: ignore[misc]
+        until(lambda node=node: shared.world.cluster.readiness_problem(node) is None, f"{node.name} is ready")  # type: ignore[misc]
     shared.begin()
     return shared
 
@@ -226,7 +221,7 @@ def test_a_power_failure_matches_the_runbook(cluster: Broken) -> None:
 
     cluster.append(9)
     cluster.shows("power: log of n3")
-    cluster.until(lambda: not node.running, "n3 is down")  # it logs the reason before it exits
+    until(lambda: not node.running, "n3 is down")  # it logs the reason before it exits
     assert node.exit_code() in DISK_EXIT_CODES
     cluster.shows("power: status by n2")
     cluster.begin()
@@ -263,7 +258,7 @@ def test_too_many_connections_match_the_runbook(cluster: Broken) -> None:
 def test_damaged_data_matches_the_runbook(cluster: Broken) -> None:
     node = cluster.node("n1")
     cluster.world.cluster.hold(node, SIGTERM)  # a graceful stop leaves all data in the data file
-    cluster.until(lambda: not node.running, "n1 is down")
+    until(lambda: not node.running, "n1 is down")
     data = bytearray(node.disk.data_file.read_bytes())
     at = data.find(MARKER)
     while at >= 0:
@@ -281,7 +276,7 @@ def test_a_file_that_is_cut_short_and_a_node_without_its_data_match_the_runbook(
         node = cluster.node("n1")
         node.excuses |= DISK_EXIT_CODES
         cluster.world.cluster.hold(node)
-        cluster.until(lambda: not node.running, "n1 is down")
+        until(lambda: not node.running, "n1 is down")
         node.disk.truncate(0.5)
         cluster.world.cluster.release(node)
 
@@ -289,7 +284,7 @@ def test_a_file_that_is_cut_short_and_a_node_without_its_data_match_the_runbook(
         cluster.shows("cut short: status by n2")
         assert cluster.world.cluster.breakdowns == []
         node.held += 1
-        cluster.until(lambda: not node.running, "n1 is down")
+        until(lambda: not node.running, "n1 is down")
         shutil.rmtree(node.disk.path / "shard-0")
         cluster.world.cluster.release(node)
 

@@ -6,10 +6,11 @@ from signal import SIGCONT, SIGSTOP
 from subprocess import CalledProcessError
 
 import pytest
-from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
+from real_nodes.cluster import WAIT_MAX_S, RealCluster
 from real_nodes.keyed_cluster import command
 from real_nodes.runbook import append, give_up_data, replace_data, run, stored
 from real_nodes.shell import run_script
+from waiting import until
 
 import rewind
 
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.processes
 
 
 def says(cluster, text):
-    eventually(lambda: text in str((cluster.status() or {}).get("attention")), f"the status says {text!r}")
+    until(lambda: text in str((cluster.status() or {}).get("attention")), f"the status says {text!r}")
 
 
 def replace_by_copy(cluster, node):
@@ -151,7 +152,7 @@ def test_the_check_fails_for_a_node_that_a_recovery_has_left_out_and_the_other_s
         for node in n2, n3:
             run("lost-set-aside", cluster, node)
             cluster.start_node(node)
-        eventually(lambda: len((recovered.status() or {}).get("nodes", ())) == 3, "both have joined")
+        until(lambda: len((recovered.status() or {}).get("nodes", ())) == 3, "both have joined")
 
         assert checked.code == 1
         assert "the cluster was recovered without n2" in checked.err

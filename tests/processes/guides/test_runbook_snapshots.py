@@ -10,11 +10,12 @@ from itertools import count
 
 import pytest
 from manual import block, holds
-from real_nodes.cluster import WAIT_MAX_S, eventually
+from real_nodes.cluster import WAIT_MAX_S
 from real_nodes.guides import shell_environment
 from real_nodes.keyed_cluster import command
 from real_nodes.runbook import STREAMS, append, give_up_data, put_back, run, script, stored, take_snapshot
 from real_nodes.shell import run_script
+from waiting import until
 
 from rewind_cluster.entry import RECORDS, Entry
 from rewind_node.storage.data_directory import DataDirectory
@@ -59,7 +60,7 @@ def shows(node, title):
         seen[0] = " ".join(command("--servers", node.address, "--timeout", 5, "status").out.split())
         return all(holds(seen[0], line) for line in lines)
 
-    eventually(has_lines, f"the status shows {lines}")
+    until(has_lines, f"the status shows {lines}")
     return named_values(seen[0])
 
 
@@ -75,8 +76,8 @@ def append_witnessed(cluster, kind, witness):
         return next(row["state_s"] for row in cluster.status_of(witness)["nodes"] if row["name"] == witness.name)
 
     append(cluster, kind)
-    until = seconds_up() + WITNESSED_S
-    eventually(lambda: seconds_up() >= until, "the witness has heard of the appends")
+    goal_s = seconds_up() + WITNESSED_S
+    until(lambda: seconds_up() >= goal_s, "the witness has heard of the appends")
 
 
 def go_back(cluster, *nodes):
@@ -110,7 +111,7 @@ def test_a_node_whose_data_is_behind_a_link_says_so_and_is_given_up(cluster):
     cluster.start_node(n2)
 
     line = 'shard-0 is a link: see "A node has lost its data" in the runbook'
-    eventually(lambda: line in str(cluster.status_of(n1)["attention"]), f"the status says {line!r}")
+    until(lambda: line in str(cluster.status_of(n1)["attention"]), f"the status says {line!r}")
     assert (n2.directory / "shard-0" / "data.mdb").is_file()
     give_up_data(cluster, n2)
     assert stored(cluster) == ("Old", "New")
@@ -190,7 +191,7 @@ def test_all_nodes_are_recovered_from_snapshots_of_different_moments(cluster):
     for node in cluster.nodes:
         put_back(cluster, node)
     cluster.start()
-    eventually(lambda: "has gone back in time" in str(cluster.status()), "the older snapshots are noticed")
+    until(lambda: "has gone back in time" in str(cluster.status()), "the older snapshots are noticed")
 
     cluster.stop()
     for node in cluster.nodes:
@@ -236,7 +237,7 @@ def a_newer_disk_is_put_in(cluster):
     shutil.rmtree(n1.directory)
     n1.directory.with_suffix(".newer").rename(n1.directory)
     cluster.start_node(n1)
-    eventually(
+    until(
         lambda: str((cluster.status_of(n3) or {}).get("attention")).count("--snapshot-time") >= 3,
         "all nodes are outdated",
     )
@@ -307,7 +308,7 @@ def test_a_first_history_that_cannot_be_served_is_dumped_and_the_second_goes_on(
     join_histories(n1, n3, partition=1)
 
     with (log := tmp_path / "alone.log").open("wb") as file, started_alone(cluster, n1, words, file):
-        eventually(lambda: log.read_bytes().count(b"damaged and under quarantine") > 1, "the quarantine is repeated")
+        until(lambda: log.read_bytes().count(b"damaged and under quarantine") > 1, "the quarantine is repeated")
     lines = run_script(dump.replace("/var/lib/rewind", str(n1.directory))).splitlines()
     for node in cluster.nodes:
         run("reverted-recover-without-n1", cluster, node, **words)

@@ -4,8 +4,8 @@ import json
 import stat
 
 import pytest
-from real_nodes.cluster import eventually
 from real_nodes.keyed_cluster import KeyedCluster, command
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -82,7 +82,7 @@ def test_a_wrong_cluster_key_is_reported_by_client_and_node(secure, mailer, tmp_
     assert (
         f"has another cluster key than {other}: is it the right cluster? If its key was changed: rewind user" in output
     )
-    eventually(lambda: "it has another cluster key" in secure.nodes[0].log_file.read_text(), "the node logs it too")
+    until(lambda: "it has another cluster key" in secure.nodes[0].log_file.read_text(), "the node logs it too")
 
 
 def test_a_missing_permission_is_reported_with_the_command_that_grants_it(mailer):
@@ -188,7 +188,7 @@ def test_lists_show_users_and_audit_entries_and_logs_hold_no_secret(secure, mail
     token = secure.admin("token", "add", "browser", "--read", "orders").strip()
     with rewind.connect(context="orders", credentials=mailer) as store:
         store.version("somebodys-name")
-        eventually(lambda: "connections from 127.0.0.1" in secure.admin("user", "list"), "mailer is seen")
+        until(lambda: "connections from 127.0.0.1" in secure.admin("user", "list"), "mailer is seen")
 
     entries = [json.loads(line) for line in secure.admin("user", "log", "--json").splitlines()]
     logs = "".join(node.log_file.read_text() for node in secure.nodes)
@@ -213,8 +213,8 @@ def test_a_node_without_the_clusters_key_does_not_join_and_says_why(secure, tmp_
 
         stranger.start()
 
-        eventually(lambda: sentence.format(seed) in readiness_problem(node), "/readyz reports it")
-        eventually(lambda: node.log_file.read_text().count(sentence.format(seed)) == 1, "the log reports it once")
+        until(lambda: sentence.format(seed) in readiness_problem(node), "/readyz reports it")
+        until(lambda: node.log_file.read_text().count(sentence.format(seed)) == 1, "the log reports it once")
     assert "n4" not in secure.admin("node", "list")
 
 

@@ -7,8 +7,9 @@ from contextlib import contextmanager
 from shutil import copy
 
 import pytest
-from real_nodes.cluster import WAIT_MAX_S, eventually
+from real_nodes.cluster import WAIT_MAX_S
 from real_nodes.keyed_cluster import KeyedCluster, command, key_command
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -40,7 +41,7 @@ def application(cluster, name, credentials):
 
         def go_on():
             goal = len(written) + STREAMS
-            eventually(lambda: len(seen) >= goal or writing.done() or following.done(), "the application goes on")
+            until(lambda: len(seen) >= goal or writing.done() or following.done(), "the application goes on")
 
         seen = []
         writing = threads.submit(write)
@@ -52,7 +53,7 @@ def application(cluster, name, credentials):
         finally:
             ending.set()
         writing.result()
-        eventually(lambda: len(seen) >= len(written) or following.done(), "all is seen")
+        until(lambda: len(seen) >= len(written) or following.done(), "all is seen")
         assert sorted(seen) == sorted(written)
     following.result()
 
@@ -63,9 +64,7 @@ def gets_in(cluster, credentials):
 
 def wait_for_security_line(cluster, text):
     """Wait for a line of the status and, as the guide asks, until all nodes have read the same key file."""
-    eventually(
-        lambda: text in (reported := cluster.security()) and "differs" not in reported, f"the status says: {text}"
-    )
+    until(lambda: text in (reported := cluster.security()) and "differs" not in reported, f"the status says: {text}")
 
 
 def test_an_open_cluster_becomes_secure_and_open_again(tmp_path):
@@ -104,7 +103,7 @@ def test_the_clusters_key_is_changed_and_each_step_taken_back(tmp_path, monkeypa
             key_command(cluster.key, "--add")
             wait_for_security_line(cluster, "files of billing lack the new cluster key")
             key_command(cluster.key, "--cancel")
-            eventually(lambda: cluster.security() == "", "all is as before")
+            until(lambda: cluster.security() == "", "all is as before")
 
             both = copy(key_command(cluster.key, "--add"), tmp_path / "both.key")
             wait_for_security_line(cluster, "rewind user renew billing")
@@ -115,7 +114,7 @@ def test_the_clusters_key_is_changed_and_each_step_taken_back(tmp_path, monkeypa
             key_command(cluster.key, "--swap")  # too early for the file in use, but its application learns the new key
             cluster.roll(cluster.locked, go_on)
             key_command(cluster.key, "--drop")
-            eventually(lambda: not json.loads(cluster.admin("status", "--json"))["keys"]["rotation"], "it is over")
+            until(lambda: not json.loads(cluster.admin("status", "--json"))["keys"]["rotation"], "it is over")
             assert [gets_in(cluster, each) for each in (old_key, old_file, new_file)] == [False, False, True]
 
             copy(both, cluster.key)
@@ -123,7 +122,7 @@ def test_the_clusters_key_is_changed_and_each_step_taken_back(tmp_path, monkeypa
             cluster.roll(cluster.locked, go_on)
             assert gets_in(cluster, old_key)
 
-        eventually(lambda: "restart the application" not in cluster.security(), "the old key is not in use")
+        until(lambda: "restart the application" not in cluster.security(), "the old key is not in use")
         drop = ("--servers", cluster.servers, "--credentials", cluster.key, "user", "renew", *DROP_ALL)
-        eventually(lambda: command(*drop).code == 0, "the controller, too, has heard that it is not in use")
+        until(lambda: command(*drop).code == 0, "the controller, too, has heard that it is not in use")
         wait_for_security_line(cluster, "run `rewind-node key FILE --swap`")

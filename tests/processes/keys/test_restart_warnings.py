@@ -1,8 +1,8 @@
 """A real node whose files change under it goes on serving, and says that it must not be restarted."""
 
 import pytest
-from real_nodes.cluster import eventually
 from real_nodes.keyed_cluster import KeyedCluster, key_command
+from waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -19,12 +19,12 @@ def test_a_moved_data_directory_and_a_broken_configuration_need_attention(tmp_pa
 
         moved = node.directory.rename(tmp_path / "moved")
         config.write_text('log-level = "loud"\n')
-        eventually(lambda: "moved or replaced" in attention() and "'loud'" in attention(), "both are shown")
+        until(lambda: "moved or replaced" in attention() and "'loud'" in attention(), "both are shown")
         cluster.admin("append", "a", "--type", "T", "--data", "1")
 
         moved.rename(node.directory)
         config.write_text('log-level = "debug"\n')
-        eventually(lambda: attention() == "", "all is well again")
+        until(lambda: attention() == "", "all is well again")
         assert cluster.terminate(node) == 0
 
 
@@ -33,7 +33,7 @@ def test_nodes_that_have_lost_their_secret_are_restarted_all_at_once(tmp_path):
         cluster.serve().wait_secure()
         cluster.admin("append", "a", "--type", "T", "--data", "kept")
         key_command(tmp_path / "other.key").replace(cluster.key)
-        eventually(lambda: "or restart all nodes at once" in str(cluster.status()["security"]), "the status says so")
+        until(lambda: "or restart all nodes at once" in str(cluster.status()["security"]), "the status says so")
 
         cluster.stop()
         cluster.start()

@@ -12,8 +12,8 @@ from types import SimpleNamespace
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
-from real_nodes.cluster import eventually
 from real_nodes.keyed_cluster import KeyedCluster, command
+from waiting import until
 
 import rewind
 from rewind.cli import support_bundle
@@ -50,7 +50,7 @@ def test_a_bundle_has_each_node_and_no_secret_and_names_those_that_do_not_answer
         assert command(*by_reader, "support-bundle", tmp_path / "http.zip").code == 0
         for node in cluster.nodes[1:]:
             cluster.kill(node)
-        eventually(lambda: "no majority" in cluster.admin("status"), "the survivor knows it")
+        until(lambda: "no majority" in cluster.admin("status"), "the survivor knows it")
         by_admin = ("--servers", cluster.servers, "--credentials", cluster.key, "--json")
         unwell = command(*by_admin, "support-bundle", tmp_path / "unwell.zip")
 

@@ -5,8 +5,8 @@ from contextlib import AsyncExitStack, suppress
 from functools import partial
 
 import pytest
-from real_nodes.cluster import eventually
 from real_nodes.keyed_cluster import KeyedCluster
+from waiting import until
 
 import rewind
 
@@ -75,4 +75,4 @@ def test_a_plain_client_that_has_met_an_encrypted_port_reaches_the_open_one_that
             assert not gets_in()
 
             cluster.roll(cluster.half_open)
-            eventually(gets_in, "the client is let in again")
+            until(gets_in, "the client is let in again")

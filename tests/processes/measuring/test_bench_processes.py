@@ -12,7 +12,8 @@ from typing import Any
 import psutil
 import pytest
 from real_nodes import keyed_cluster
-from real_nodes.cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster
+from waiting import until
 
 import rewind
 from rewind.bench.latencies import merged
@@ -40,7 +41,7 @@ def knows_processes(cluster: RealCluster, node: LocalNode) -> bool:
 @pytest.fixture
 def bench(served: RealCluster, context: str) -> Run:
     """Return a function that runs a benchmark, by default in the test's own context, and returns its results."""
-    eventually(lambda: all(knows_processes(served, node) for node in served.nodes), "all process IDs are known")
+    until(lambda: all(knows_processes(served, node) for node in served.nodes), "all process IDs are known")
 
     def run(*words: str, context: str | None = context) -> dict[str, Any]:
         line = command(served, *words, context=context)
@@ -218,7 +219,7 @@ def test_leaders_are_killed_and_their_loss_is_measured(cluster: RealCluster) -> 
                 watch._supervise(node)
             return process.poll() is not None
 
-        eventually(over, "the benchmark ends", WAIT_MAX_S)
+        until(over, "the benchmark ends", limit_s=WAIT_MAX_S)
         assert process.stdout is not None
         assert process.stderr is not None
         assert process.returncode == 0, process.stderr.read()
@@ -240,7 +241,7 @@ def test_a_stopped_leader_goes_on_even_if_the_benchmark_is_interrupted(cluster: 
     words = command(cluster, "failover", "--rounds", "5", "--signal", "sigstop")
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as process:
         nodes = [psutil.Process(node.pid) for node in cluster.nodes]
-        eventually(
+        until(
             lambda: any(node.status() == psutil.STATUS_STOPPED for node in nodes) or process.poll() is not None,
             "a node is stopped",
         )
@@ -249,14 +250,14 @@ def test_a_stopped_leader_goes_on_even_if_the_benchmark_is_interrupted(cluster: 
         code = process.wait(WAIT_MAX_S)
 
     assert code == 130
-    eventually(lambda: all(node.status() != psutil.STATUS_STOPPED for node in nodes), "all nodes go on")
+    until(lambda: all(node.status() != psutil.STATUS_STOPPED for node in nodes), "all nodes go on")
 
 
 def test_an_interrupted_benchmark_leaves_no_process_behind(served: RealCluster, context: str) -> None:
     words = command(served, "append", "--seconds", "600", "--warm-up", "0", "--clients", "2", context=context)
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         parent = psutil.Process(process.pid)
-        eventually(lambda: len(parent.children()) == 2, "both clients run")
+        until(lambda: len(parent.children()) == 2, "both clients run")
         clients = parent.children()
         os.kill(process.pid, signal.SIGINT)
 
@@ -264,19 +265,19 @@ def test_an_interrupted_benchmark_leaves_no_process_behind(served: RealCluster, 
 
     assert process.returncode == 130
     assert "Traceback" not in output
-    eventually(lambda: not any(client.is_running() for client in clients), "the clients end")
+    until(lambda: not any(client.is_running() for client in clients), "the clients end")
 
 
 def test_clients_end_when_what_started_them_is_killed(served: RealCluster, context: str) -> None:
     words = command(served, "append", "--seconds", "600", "--warm-up", "0", "--clients", "2", context=context)
     with subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         parent = psutil.Process(process.pid)
-        eventually(lambda: len(parent.children()) == 2, "both clients run")
+        until(lambda: len(parent.children()) == 2, "both clients run")
         clients = parent.children()
 
         process.kill()
 
-        eventually(lambda: not any(client.is_running() for client in clients), "the clients end")
+        until(lambda: not any(client.is_running() for client in clients), "the clients end")
 
 
 def test_no_cluster_is_one_line_and_exit_code_1() -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from real_nodes.cluster import eventually
+from waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -50,7 +50,7 @@ def test_an_interrupted_comparison_leaves_nothing_behind(tmp_path: Path) -> None
     environment = os.environ | {"TMPDIR": str(temporary)}
     with subprocess.Popen(words, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         parent = psutil.Process(process.pid)
-        eventually(lambda: len(parent.children()) == 5, "three nodes and two clients run", WAIT_MAX_S)
+        until(lambda: len(parent.children()) == 5, "three nodes and two clients run", limit_s=WAIT_MAX_S)
         children = parent.children(recursive=True)
         assert list(temporary.iterdir())
         process.send_signal(signal.SIGTERM)
@@ -60,7 +60,7 @@ def test_an_interrupted_comparison_leaves_nothing_behind(tmp_path: Path) -> None
     assert process.returncode == 130
     assert "Traceback" not in output
     assert not (tmp_path / "RESULTS.md").exists()
-    eventually(lambda: not any(child.is_running() for child in children), "its processes end")
+    until(lambda: not any(child.is_running() for child in children), "its processes end")
     assert list(temporary.iterdir()) == []
 
 

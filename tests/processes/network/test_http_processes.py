@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 from real_nodes.append_load import append_load
-from real_nodes.cluster import WAIT_MAX_S, RealCluster, eventually
+from real_nodes.cluster import WAIT_MAX_S, RealCluster
 from real_nodes.keyed_cluster import KeyedCluster
 from real_nodes.recorded import Record
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -63,8 +64,8 @@ def test_health_metrics_and_status_answer_on_every_node(served: RealCluster) -> 
         assert "rewind_" in metrics
     up = [(node.name, node.pid, "up") for node in served.nodes]
     for node in served.nodes:
-        eventually(lambda node=node: nodes_by(node) == up, "each node has heard of the others")
-    eventually(lambda: all(map(holds_all, partitions_by(served.nodes[0]))), "each leader has reported full replicas")
+        until(lambda node=node: nodes_by(node) == up, "each node has heard of the others")
+    until(lambda: all(map(holds_all, partitions_by(served.nodes[0]))), "each leader has reported full replicas")
     partitions = partitions_by(served.nodes[0])
     assert [row["partition"] for row in partitions] == [0, 1, 2, 3]
 
@@ -74,8 +75,8 @@ def test_a_node_without_a_majority_is_alive_and_not_ready_and_says_who_is_down(c
     for node in others:
         cluster.kill(node)
 
-    eventually(lambda: set(cluster.leaders().values()) == {None}, "the node that is left leads nothing any more")
-    eventually(lambda: get(left, "/readyz")[0] == 503, "the node that is left is not ready")
+    until(lambda: set(cluster.leaders().values()) == {None}, "the node that is left leads nothing any more")
+    until(lambda: get(left, "/readyz")[0] == 503, "the node that is left is not ready")
 
     assert get(left, "/livez") == (200, "ok\n")
     assert "has no leader" in get(left, "/readyz")[1]
@@ -94,13 +95,13 @@ def test_a_token_shows_the_events_of_its_context_until_it_is_removed(tmp_path: P
 
         token = cluster.admin("token", "add", "support", "--read", "ledger").strip()
         bearer = {"Authorization": f"Bearer {token}"}
-        eventually(lambda: get(node, "/api/contexts", **bearer) == (200, '{"contexts":["ledger"]}'), "it is known")
+        until(lambda: get(node, "/api/contexts", **bearer) == (200, '{"contexts":["ledger"]}'), "it is known")
 
         assert all(json.loads(get(node, path + stream, **bearer)[1])["text"] == largest for stream in streams)
         assert get(node, path + "far")[0] == 401
         assert get(node, "/api/streams", **bearer)[0] == 403
         cluster.admin("token", "remove", "support")
-        eventually(lambda: get(node, path + "far", **bearer)[0] == 401, "the token is refused")
+        until(lambda: get(node, path + "far", **bearer)[0] == 401, "the token is refused")
     assert "a token reads a context" in node.log_file.read_text()
     assert token not in node.log_file.read_text()
 

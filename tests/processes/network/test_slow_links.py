@@ -8,12 +8,12 @@ import os
 import re
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 import zmq
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -66,13 +66,13 @@ class Sockets:
 
     def until(self, condition: Callable[[], bool], dialled: frozenset[str] = frozenset()) -> None:
         """Run them until a condition holds."""
-        give_up = time.monotonic() + WAIT_MAX_S
-        while not condition():
-            assert time.monotonic() < give_up, (self.up, self.heard)
-            self.transport.dial(set(dialled))
-            ready = self.transport.poll(100_000)
-            self.transport.receive_links(ready, self.up.append, self.up.remove, lambda *_: None)
-            self.transport.receive(ready, self._take, self._take)
+        until(condition, lambda: f"more is reported than {self.up, self.heard}", meanwhile=lambda: self._turn(dialled))
+
+    def _turn(self, dialled: frozenset[str]) -> None:
+        self.transport.dial(set(dialled))
+        ready = self.transport.poll(100_000)
+        self.transport.receive_links(ready, self.up.append, self.up.remove, lambda *_: None)
+        self.transport.receive(ready, self._take, self._take)
 
     def _take(self, route: bytes, _frames: object) -> None:
         self.heard.add(route)

@@ -77,13 +77,6 @@ def stored(store):
     return sorted((event.stream, event.version) for event in store.read_all() if event.type != "$timers")
 
 
-def until(condition):
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-
-
 def run_worker(url, view_path, index_path):
     with rewind.connect(url, timeout=WAIT_S) as store, Timers(commands_on(store), {"t": ring}, index_path, prefix=""):
         Projection(store, "log", CODEC, sqlite(view_path, LOG), record, batch=3).run()

@@ -5,12 +5,12 @@ Arguments: the store's URL, a folder, PostgreSQL's URL, and `catch_up`, `run` or
 
 import json
 import sys
-import time
 from contextlib import closing
 from functools import partial
 
 import psycopg
 from django.conf import settings
+from waiting import until
 
 import rewind
 from app_examples.domain import CODEC, WAIT_S, Added
@@ -36,8 +36,7 @@ def project(store, begin, prefix, how):
             view.rebuild(lambda tx: execute(tx, f"DELETE FROM {table}"))  # noqa: S608
         if how == "run":
             with view:
-                while view.is_running and view.lag(timeout=WAIT_S):
-                    time.sleep(0.02)
+                until(lambda: not view.is_running or not view.lag(timeout=WAIT_S))
         view.catch_up()
     except rewind.RewindError as error:
         return type(error).__name__

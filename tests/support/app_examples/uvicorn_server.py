@@ -10,8 +10,9 @@ from contextlib import closing
 from uuid import uuid4
 
 from fork_server import python_with
+from waiting import until
 
-from app_examples.domain import WAIT_S, until
+from app_examples.domain import WAIT_S
 
 
 class Server:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Self
 
 import yaml
-from real_nodes.cluster import eventually
+from waiting import until
 
 from rewind_node.tools.local.demo import free_port_base
 from rewind_node.tools.local.local_cluster import HOST, PORTS_PER_NODE, PROGRAM, LocalNode, readiness_problem
@@ -203,9 +203,7 @@ class FakeKubernetes:
             return
         assert f"--for=jsonpath={{.status.readyReplicas}}={len(self.pods)}" in words, self.logs
         for pod in self.pods.values():
-            eventually(
-                lambda pod=pod: pod.exit_code() is not None or not readiness_problem(pod), f"{pod.name} is ready"
-            )
+            until(lambda pod=pod: pod.exit_code() is not None or not readiness_problem(pod), f"{pod.name} is ready")
             assert pod.exit_code() is None, pod.last_log_line()
 
     def _exec(self, pod: str, separator: str, *command: str) -> str:

@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from http.server import BaseHTTPRequestHandler
 
-from real_nodes.cluster import eventually
+from waiting import until
 
 from rewind import NewEvent
 from rewind.gateway.push import PushOptions, push
@@ -107,7 +107,7 @@ def append_numbers(store, numbers, streams: int = 40) -> None:
 
 
 def wait_until_settled(store) -> None:
-    eventually(lambda: [(each.lag, each.waiting) for each in store.groups()] == [(0, 0)], "all events are settled")
+    until(lambda: [(each.lag, each.waiting) for each in store.groups()] == [(0, 0)], "all events are settled")
 
 
 def parked(store):

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import psutil
 from chaos.network import Network
-from real_nodes.cluster import WAIT_MAX_S, eventually
+from real_nodes.cluster import WAIT_MAX_S
+from waiting import until
 
 from installing.deploy_files import ROOT
 
@@ -52,7 +53,7 @@ class Container:
             sys.stdout.write(output[-300:])  # shown if the test fails
             return words in output
 
-        eventually(is_said, f"`{command}` says {words!r}", poll_s=COMMAND_POLL_S)
+        until(is_said, f"`{command}` says {words!r}", poll_s=COMMAND_POLL_S)
 
     def start(self, *command: str) -> None:
         """Start the service. What it prints is the test's output."""

@@ -7,8 +7,10 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
+import waiting
 from manual import block
 
 from real_kubernetes.commands import ROOT, command_lines
@@ -18,19 +20,12 @@ HUB = "10.77.0.1"  # the address at which pods reach the servers of the tests
 WAIT_MAX_S = int(os.environ.get("KUBE_WAIT_S", "900"))
 NODES = "--selector app.kubernetes.io/name=rewind"
 
+until = partial(waiting.until, limit_s=WAIT_MAX_S, poll_s=2)  # Pods take minutes, and most checks run `kubectl`.
+
 
 def cluster(*words):
     """Run a command of `kubernetes.sh`."""
     subprocess.run([SCRIPT, *words], check=True)
-
-
-def until(condition, what):
-    """Return the first true result of a function, which is called every two seconds."""
-    deadline_s = time.monotonic() + WAIT_MAX_S
-    while not (result := condition()):
-        assert time.monotonic() < deadline_s, f"not after {WAIT_MAX_S} s: {what}"
-        time.sleep(2)
-    return result
 
 
 def manual(name, topic="kubernetes"):
@@ -80,7 +75,7 @@ class Namespace:
     def repeat(self, *lines):
         """Run lines until they succeed, and return their standard output."""
         self._log(lines, {})
-        return until(lambda: (done := self.attempt(*lines)).returncode == 0 and [done.stdout], lines)[0]
+        return until(lambda: (done := self.attempt(*lines)).returncode == 0 and [done.stdout], str(lines))[0]
 
     def _log(self, lines, variables):
         text = "; ".join((*(f"{name}={value}" for name, value in variables.items()), *lines))

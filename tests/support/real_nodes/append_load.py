@@ -1,10 +1,11 @@
 """A steady, recorded append load from the asyncio client. It supplies the history for the checker."""
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from uuid import uuid4
+
+from waiting import until_async
 
 import rewind
 from real_nodes.recorded import Record, RecordedAsyncStore
@@ -61,13 +62,16 @@ class AppendLoad:
 
     async def until(self, condition: Callable[[], bool], complaint: str) -> None:
         """Wait until a condition holds while the load goes on; fail if a worker does, or if it never holds."""
-        give_up = time.monotonic() + WAIT_MAX_S
-        while not condition():
-            for task in self.tasks:
-                if task.done():
-                    task.result()
-            assert time.monotonic() < give_up, f"timed out waiting until {complaint}; {self._newest_refusal()}"
-            await asyncio.sleep(POLL_S)
+        await until_async(
+            lambda: condition() or self._raise_worker_error(),
+            lambda: f"{complaint}; {self._newest_refusal()}",
+            poll_s=POLL_S,
+        )
+
+    def _raise_worker_error(self) -> None:
+        for task in self.tasks:
+            if task.done():
+                task.result()
 
     def _newest_refusal(self) -> str:
         failures = self.record.failures

@@ -5,29 +5,17 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Self
 
 from histories.checker import check
 from histories.logs import StoredLog, logs_of_dump
+from waiting import until
 
 from real_nodes.recorded import Record
 from rewind_node.tools.local.local_cluster import PROGRAM, LocalCluster, LocalNode
 
 WAIT_MAX_S = 90.0  # generous, because other tests and programs share the machine
-POLL_S = 0.02
-POLL_MAX_S = 0.15  # A long wait backs off to this, because many conditions ask a node for its status.
-
-
-def eventually(
-    condition: Callable[[], bool], complaint: str, timeout_s: float = WAIT_MAX_S, poll_s: float | None = None
-) -> None:
-    """Wait until a condition holds; on a timeout, fail with `complaint`, which describes it."""
-    started = time.monotonic()
-    while not condition():
-        waited_s = time.monotonic() - started
-        assert waited_s < timeout_s, f"timed out after {timeout_s:.0f} s waiting until {complaint}"
-        time.sleep(min(POLL_S + waited_s / 10, POLL_MAX_S) if poll_s is None else poll_s)
 
 
 class RealCluster(LocalCluster):
@@ -47,7 +35,7 @@ class RealCluster(LocalCluster):
     def wait_serving(self) -> None:
         """Wait until every node that runs is ready, and every partition has a leader."""
         self.wait_ready()
-        eventually(lambda: None not in self.leaders().values(), "every partition has a leader")
+        until(lambda: None not in self.leaders().values(), "every partition has a leader")
 
     async def restart(self, nodes: Iterable[LocalNode]) -> None:
         """Start nodes that have ended, and wait until they serve, without holding up the event loop."""
@@ -89,19 +77,19 @@ class RealCluster(LocalCluster):
 
     def leader(self, partition: int) -> LocalNode:
         """Return the node that leads a partition, once one does."""
-        eventually(lambda: self.leaders().get(partition) is not None, f"partition {partition} has a leader")
+        until(lambda: self.leaders().get(partition) is not None, f"partition {partition} has a leader")
         return self.node(str(self.leaders()[partition]))
 
     def wait_replaced(self, node: LocalNode) -> None:
         """Wait until another node leads every data partition."""
-        eventually(
+        until(
             lambda: not {None, node.name} & set(self.leaders(but=node).values()), f"others lead in place of {node.name}"
         )
 
     def wait_synced(self) -> None:
         """Wait until every node has applied all that is committed. Nothing may be appended meanwhile."""
         since = time.monotonic()
-        eventually(lambda: self._is_synced(since), "every node has applied all that is committed")
+        until(lambda: self._is_synced(since), "every node has applied all that is committed")
 
     def _is_synced(self, since: float) -> bool:
         applied: list[list[tuple[int, int | None]]] = []

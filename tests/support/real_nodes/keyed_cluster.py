@@ -6,7 +6,9 @@ from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 from typing import NamedTuple
 
-from real_nodes.cluster import RealCluster, eventually
+from waiting import until
+
+from real_nodes.cluster import RealCluster
 from rewind.cli.program import run
 from rewind_node.cli import execute
 from rewind_node.tools.local.demo import free_port_base
@@ -62,13 +64,13 @@ class KeyedCluster(RealCluster):
         def is_secure() -> bool:
             return "the cluster is secure" in self.admin("user", "log")
 
-        eventually(is_secure, "the cluster is secure")
+        until(is_secure, "the cluster is secure")
         self.wait_map_known()
 
     def wait_map_known(self) -> None:
         index = json.loads(self.admin("status", "--json"))["map_index"]
         for node in self.nodes:
-            eventually(lambda node=node: (self.status_of(node) or {}).get("map_index", 0) >= index, "all have the map")
+            until(lambda node=node: (self.status_of(node) or {}).get("map_index", 0) >= index, "all have the map")
 
     def roll(self, flags, after_each=lambda: None) -> None:
         """Restart one node after the other with other flags."""

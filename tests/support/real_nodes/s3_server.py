@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 import botocore.session
 import pytest
+from waiting import until
 
-from real_nodes.cluster import eventually
 from rewind_node.tools.local.local_cluster import HOST
 from rewind_node.tools.local.parent_death import dying_with_this_process
 
@@ -108,7 +108,7 @@ def running_s3_server(directory: Path, on_network: Sequence[str] = (), host: str
             with pytest.MonkeyPatch.context() as monkeypatch:
                 server.use(monkeypatch)
                 write = [*on_network, sys.executable, "-c", FIRST_WRITE]
-                eventually(lambda: process.poll() is not None or not subprocess.call(write), "S3 stores files")
+                until(lambda: process.poll() is not None or not subprocess.call(write), "S3 stores files")
             assert process.poll() is None, log.read_text("utf-8")[-2000:]
             yield server
         finally:

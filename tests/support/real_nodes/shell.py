@@ -15,8 +15,9 @@ from tempfile import TemporaryDirectory
 from threading import Thread
 
 from fork_server import REQUEST_BYTES_MAX
+from waiting import POLL_S
 
-from real_nodes.cluster import POLL_S, WAIT_MAX_S
+from real_nodes.cluster import WAIT_MAX_S
 from real_nodes.guides import shell_environment
 
 PROXY = f"""#!{Path(sys.executable).resolve()} -IS

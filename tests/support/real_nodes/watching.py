@@ -10,8 +10,9 @@ from dataclasses import dataclass, field
 from itertools import count
 from uuid import UUID, uuid4
 
+from waiting import until
+
 import rewind
-from real_nodes.cluster import eventually
 from rewind import Event, NewEvent
 
 TYPES = ("Opened", "Changed", "Closed")
@@ -176,5 +177,5 @@ def check(url: str, context: str, load: Load, watchers: list[Watcher]) -> None:
             if watcher.wish.takes(event):
                 wanted[event.partition].append((event.position, event.id))
         number = sum(map(len, wanted.values()))
-        eventually(lambda: watcher.count >= number or watcher.failure is not None, f"{watcher.wish} has all")  # noqa: B023 - called here
+        until(lambda: watcher.count >= number or watcher.failure is not None, f"{watcher.wish} has all")  # noqa: B023 - called here
         assert watcher.given == wanted, f"{watcher.wish} was given something else than what is stored"

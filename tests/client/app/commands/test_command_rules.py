@@ -8,7 +8,8 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from app_examples.domain import CODEC, WAIT_S, Added, add, append, commands_on, count, evolve, refuse, ring, until
+from app_examples.domain import CODEC, WAIT_S, Added, add, append, commands_on, count, evolve, refuse, ring
+from waiting import until
 
 import rewind
 from rewind import NO_STREAM, EventsDeleted, InvalidArgument, Match, NewEvent, Unavailable, WrongExpectedVersion

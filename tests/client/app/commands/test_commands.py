@@ -22,8 +22,8 @@ from app_examples.domain import (
     count,
     evolve,
     refuse,
-    until,
 )
+from waiting import until
 
 import rewind
 from rewind import EventsDeleted, InvalidArgument, Match

@@ -4,7 +4,8 @@ import asyncio
 from datetime import UTC, datetime
 
 import pytest
-from app_examples.domain import CODEC, LOG, WAIT_S, Added, append, commands_on, logged, record, refuse, stored, until
+from app_examples.domain import CODEC, LOG, WAIT_S, Added, append, commands_on, logged, record, refuse, stored
+from waiting import until
 
 import rewind
 from rewind.app import AsyncProjection, Memory, Projection, ProjectionFailed, Timer, sqlite

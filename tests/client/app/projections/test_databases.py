@@ -11,9 +11,10 @@ import pytest
 import sqlalchemy
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
-from app_examples.domain import CODEC, LOG, WAIT_S, Added, append, logged, record, stored, until
+from app_examples.domain import CODEC, LOG, WAIT_S, Added, append, logged, record, stored
 from freezegun import freeze_time
 from manual import block
+from waiting import until
 
 import rewind
 from rewind import DeadlineExceeded, Event, EventsDeleted, InvalidArgument, Unavailable

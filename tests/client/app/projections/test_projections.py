@@ -8,7 +8,8 @@ from collections import Counter
 from contextlib import closing
 
 import pytest
-from app_examples.domain import CODEC, LOG, WAIT_S, Added, Rang, append, logged, record, refuse, stored, until
+from app_examples.domain import CODEC, LOG, WAIT_S, Added, Rang, append, logged, record, refuse, stored
+from waiting import until
 
 import rewind
 from rewind import InvalidArgument, NewEvent

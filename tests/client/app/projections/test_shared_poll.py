@@ -7,7 +7,8 @@ from contextlib import asynccontextmanager, contextmanager
 from unittest.mock import Mock
 
 import pytest
-from app_examples.domain import CODEC, LOG, WAIT_S, append, logged, record, until
+from app_examples.domain import CODEC, LOG, WAIT_S, append, logged, record
+from waiting import until
 
 import rewind
 from rewind.app import AsyncProjection, Projection, sqlite

@@ -9,9 +9,10 @@ from unittest.mock import Mock
 from uuid import UUID, uuid4
 
 import pytest
-from app_examples.domain import CODEC, WAIT_S, Added, Rang, RefusedError, append, refuse, until
+from app_examples.domain import CODEC, WAIT_S, Added, Rang, RefusedError, append, refuse
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.trace import get_current_span
+from waiting import until
 
 import rewind
 from rewind import InvalidArgument

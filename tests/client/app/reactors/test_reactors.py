@@ -9,19 +9,8 @@ from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
-from app_examples.domain import (
-    CODEC,
-    WAIT_S,
-    Added,
-    Rang,
-    RefusedError,
-    add,
-    append,
-    commands_on,
-    evolve,
-    refuse,
-    until,
-)
+from app_examples.domain import CODEC, WAIT_S, Added, Rang, RefusedError, add, append, commands_on, evolve, refuse
+from waiting import until
 
 import rewind
 from rewind import InvalidArgument

@@ -7,8 +7,9 @@ from collections import deque
 from unittest.mock import Mock
 
 import pytest
-from app_examples.domain import CODEC, WAIT_S, RefusedError, append, until
+from app_examples.domain import CODEC, WAIT_S, RefusedError, append
 from freezegun import freeze_time
+from waiting import until
 
 import rewind
 from rewind.app import AsyncEffects, Effects, Pause, settle

@@ -3,7 +3,8 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from app_examples.domain import CODEC, Added, commands_on, evolve, refuse, ring, until
+from app_examples.domain import CODEC, Added, commands_on, evolve, refuse, ring
+from waiting import until
 
 import rewind
 from rewind import InvalidArgument, NewEvent

@@ -7,8 +7,9 @@ from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
 import pytest
-from app_examples.domain import CODEC, Added, Rang, commands_on, evolve, refuse, ring, until
+from app_examples.domain import CODEC, Added, Rang, commands_on, evolve, refuse, ring
 from freezegun import freeze_time
+from waiting import until
 
 import rewind
 from rewind import InvalidArgument, NewEvent

@@ -1,7 +1,6 @@
 """`EventTable` in DuckDB, Polars and pandas."""
 
 import json
-import time
 from datetime import timedelta
 
 import duckdb
@@ -10,9 +9,9 @@ import pandas as pd
 import polars as pl
 import pyarrow as pa
 import pytest
-from client_lab.both_shells import PAUSE_S
 from hypothesis import example, given
 from hypothesis import strategies as st
+from waiting import until
 
 import rewind
 from rewind import Event, NewEvent, arrow
@@ -177,8 +176,7 @@ def test_a_scan_of_a_stream_skips_what_is_truncated_meanwhile(store, begun_scan)
 def test_a_scan_of_a_stream_fails_at_events_that_expire_meanwhile(store, begun_scan, monkeypatch):
     monkeypatch.setattr(retention, "STEP_US", 100_000)
     store.set_retention("default", max_age=timedelta(milliseconds=1))
-    while store.version("a"):
-        time.sleep(PAUSE_S)
+    until(lambda: store.version("a") == 0)
 
     with pytest.raises(pa.ArrowException, match="EventsDeleted"):
         begun_scan[1].read_all()
@@ -189,8 +187,7 @@ def test_events_that_are_due_to_expire_are_not_passed_over_after_a_checkpoint(st
     checkpoint = EventTable(store).checkpoint
     store.append("a", numbered(3))
     store.set_retention("default", max_age=timedelta(milliseconds=1))
-    while list(store.read_all()):
-        time.sleep(PAUSE_S)
+    until(lambda: not list(store.read_all()))
 
     assert column(EventTable(store, after=checkpoint), "version") == [1, 2, 3]
 

@@ -4,15 +4,14 @@ import json
 import shutil
 import signal
 import subprocess
-import time
 from datetime import timedelta
 from itertools import count
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from client_lab.both_shells import PAUSE_S
 from fork_server import python_with
+from waiting import until
 
 from rewind import ALL, NewEvent
 from rewind.arrow import SCHEMA
@@ -78,8 +77,7 @@ def stored(store):
 def expire(store, monkeypatch, stream):
     monkeypatch.setattr(retention, "STEP_US", 100_000)
     store.set_retention("default", max_age=timedelta(milliseconds=1))
-    while store.version(stream):
-        time.sleep(PAUSE_S)
+    until(lambda: store.version(stream) == 0)
     store.set_retention("default", max_age=timedelta(days=1))
 
 

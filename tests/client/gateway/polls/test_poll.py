@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing
 import pytest
 from gateways.running import JSON, Caller, answer_of, in_thread
 from gateways.workers import Worker, places, receipts
-from real_nodes.cluster import eventually
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -40,7 +40,7 @@ def parked(store):
 
 
 def wait_for_lag(store, lag):
-    eventually(lambda: store.group_status("g").lag == lag, f"the lag is {lag}")
+    until(lambda: store.group_status("g").lag == lag, f"the lag is {lag}")
 
 
 @pytest.mark.slow
@@ -142,7 +142,7 @@ def test_of_a_page_whose_worker_dies_only_the_event_that_ends_the_next_worker_is
     worker.poll({"extend": receipts(pages[0])}, limit=0, lease=1)
 
     assert sorted(map(places, pages)) == [[(stream, 1, 2)] for stream in streams]
-    eventually(lambda: bool(parked(store)), "the last lease ends, although nobody polls")
+    until(lambda: bool(parked(store)), "the last lease ends, although nobody polls")
     assert parked(store) == [(pages[0][0]["stream"], 2, "no answer within its lease of 1 s")]
 
 
@@ -269,7 +269,7 @@ def test_a_partition_moves_to_a_python_member_only_after_its_leases_and_without_
     held = {each["receipt"]: each["stream"] for each in worker.take(3)}
 
     with store.group("g") as member:
-        eventually(lambda: bool(worker.poll({"extend": list(held)}, limit=0, lease=8).json["stale"]), "one is revoked")
+        until(lambda: bool(worker.poll({"extend": list(held)}, limit=0, lease=8).json["stale"]), "one is revoked")
         [refused] = worker.answer(extend=list(held))
         assert list(worker.poll({"extend": list(held)}, limit=0).json["expiring"]) == [refused]
         meanwhile = member.poll(timeout=0)
@@ -302,10 +302,10 @@ def test_an_idle_membership_ends_but_not_during_a_lease(store, make_caller, monk
     held = receipts(busy.page())
 
     idle.answer(ack=receipts(idle.page()))
-    eventually(lambda: not store.group_status("idle").members, "the gateway has left")
+    until(lambda: not store.group_status("idle").members, "the gateway has left")
     store.delete_group("idle")
     Worker(caller, "later").page(lease=2)  # Idle connections are closed once a second.
-    eventually(lambda: not store.group_status("later").members, "the gateway has left again")
+    until(lambda: not store.group_status("later").members, "the gateway has left again")
 
     assert busy.answer(ack=held) == []
     wait_for_lag(store, 0)
@@ -360,12 +360,12 @@ def test_a_group_that_retention_has_overtaken_gets_410_unless_it_skips(
     if not was_delivered:
         worker.answer(ack=receipts(first))
         monkeypatch.setattr(polling, "IDLE_S", 0)
-        eventually(lambda: not store.group_status("g").members, "the gateway has left")
+        until(lambda: not store.group_status("g").members, "the gateway has left")
         monkeypatch.setattr(polling, "IDLE_S", 5)
     for _ in range(3):
         fill(store, ["a"])
     store.set_retention(context, max_age=None, max_events=1)
-    eventually(lambda: worker.caller.get("/v1/read", stream="a").json.get("first_version") == 4, "events have expired")
+    until(lambda: worker.caller.get("/v1/read", stream="a").json.get("first_version") == 4, "events have expired")
 
     answers = [worker.poll({"nack": [{"receipt": first[0]["receipt"], "retry_after": 0}]}), worker.poll()]
 

@@ -9,7 +9,7 @@ from uuid import uuid4
 import pytest
 from gateways.running import Caller
 from gateways.workers import Worker, places, receipts
-from real_nodes.cluster import eventually
+from waiting import until
 
 from rewind import NewEvent
 from rewind.gateway.limits import MB
@@ -53,11 +53,11 @@ def test_waiting_polls_and_large_appends_stay_within_the_limit_and_lose_nothing(
     with ThreadPoolExecutor(WAITING) as pool:
         workers = [pool.submit(work, f"g{number % GROUPS}") for number in range(WAITING)]
         try:
-            eventually(lambda: Worker(caller, "g0").poll(wait=0).problem == (503, "Overloaded"), "all polls wait")
+            until(lambda: Worker(caller, "g0").poll(wait=0).problem == (503, "Overloaded"), "all polls wait")
             idle_bytes = peak_bytes(gateway)
             for stream in streams:
                 store.append(stream, large(stream))
-            eventually(lambda: [each.lag for each in store.groups()] == [0] * GROUPS, "all is acknowledged", 240)
+            until(lambda: [each.lag for each in store.groups()] == [0] * GROUPS, "all is acknowledged", limit_s=240)
             grown_bytes = peak_bytes(gateway) - idle_bytes
         finally:
             stopping.set()
@@ -77,7 +77,7 @@ def test_a_group_whose_next_append_cannot_fit_gets_an_error_that_names_the_optio
     store.append("s", large("s"))
     worker, answers = Worker(make_caller(subscribers_bytes=5 * MB)), []
 
-    eventually(lambda: answers.append(worker.poll(wait=5)) or answers[-1].status != 200, "the poll fails")
+    until(lambda: answers.append(worker.poll(wait=5)) or answers[-1].status != 200, "the poll fails")
 
     assert answers[-1].problem == (503, "Overloaded")
     assert "--subscriber-memory" in answers[-1].json["detail"]
@@ -98,7 +98,7 @@ def test_a_membership_whose_leases_alone_fill_the_memory_gives_way_and_loses_not
 
     with monkeypatch.context() as patch:
         patch.setattr(membership, "OPEN_EVENT_BYTES", MB // 4)
-        eventually(lambda: Worker(caller, f"new-{uuid4()}").page(limit=1) and has_left(), "the gateway has left")
+        until(lambda: Worker(caller, f"new-{uuid4()}").page(limit=1) and has_left(), "the gateway has left")
 
     assert "leaving group 'busy'" in caplog.text
     assert busy.answer(ack=receipts(held)) == receipts(held)

@@ -18,7 +18,8 @@ import pytest
 from gateways.running import Caller
 from long_runs import scaled
 from planted.plant import Change, Plant, planted
-from real_nodes.cluster import RealCluster, eventually
+from real_nodes.cluster import RealCluster
+from waiting import until
 
 import rewind
 from rewind import NewEvent
@@ -150,7 +151,7 @@ def append_round(store, version):
 
 
 def wait_until_settled(store):
-    eventually(lambda: [each.lag for each in store.groups()] == [0], "the group has no lag")
+    until(lambda: [each.lag for each in store.groups()] == [0], "the group has no lag")
 
 
 @pytest.mark.processes
@@ -169,7 +170,7 @@ def test_no_event_is_lost_and_streams_keep_their_order(tmp_path, start, seed):
         with workers.running():
             for version, kill in enumerate(kills, 1):
                 append_round(store, version)
-                eventually(lambda v=version: any(each.place[1] == v for each in workers.deliveries), "work is begun")
+                until(lambda v=version: any(each.place[1] == v for each in workers.deliveries), "work is begun")
                 if kill == "node":
                     cluster.kill(node := cluster.leader(random.randint(1, 4)))
                     cluster.start_node(node)

@@ -3,12 +3,12 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from rich.console import Console
+from waiting import until
 
 from rewind_node.exits import UsageError
 from rewind_node.tools.local import local_cluster
@@ -23,7 +23,6 @@ from rewind_node.tools.local.local_cluster import (
 )
 
 FAKE_NODE = (sys.executable, str(Path(__file__).parent / "programs" / "fake_node.py"))
-WAIT_MAX_S = 30.0
 
 pytestmark = pytest.mark.processes
 
@@ -32,13 +31,6 @@ pytestmark = pytest.mark.processes
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     with LocalCluster(tmp_path, port_base=free_port_base(3), program=FAKE_NODE) as cluster:
         yield cluster
-
-
-def eventually(condition: Callable[[], bool]) -> None:
-    give_up = time.monotonic() + WAIT_MAX_S
-    while not condition():
-        assert time.monotonic() < give_up, "it never came to that"
-        time.sleep(0.02)
 
 
 def is_listening(port: int) -> bool:
@@ -124,7 +116,7 @@ def test_a_node_that_is_not_ready_in_time_is_reported_with_its_reasons(
 ) -> None:
     monkeypatch.setenv("FAKE_NODE", "unready")
     cluster.start()
-    eventually(lambda: readiness_problem(cluster.nodes[0]) == "waits for n2; waits for n3")
+    until(lambda: readiness_problem(cluster.nodes[0]) == "waits for n2; waits for n3")
 
     with pytest.raises(NotReadyError, match="n1 is not ready after 0 s: waits for n2; waits for n3"):
         cluster.wait_ready(0)
@@ -167,7 +159,7 @@ def test_nodes_die_with_a_parent_that_is_killed_outright(tmp_path: Path) -> None
         assert is_listening(base + 2)
         parent.kill()
 
-    eventually(lambda: not any(is_listening(base + 100 * number + 2) for number in range(3)))
+    until(lambda: not any(is_listening(base + 100 * number + 2) for number in range(3)))
 
 
 def test_ports_beyond_the_last_are_refused(tmp_path: Path) -> None:
@@ -214,7 +206,7 @@ def test_dev_reports_a_node_that_ended_by_itself_once_and_leaves_it_down(
     monkeypatch.setenv("FAKE_NODE", "address in use")
     cluster.start()
     node = cluster.nodes[0]
-    eventually(lambda: node.exit_code() == 3)
+    until(lambda: node.exit_code() == 3)
 
     first, second = watched.look(node), watched.look(node)
 

@@ -9,8 +9,8 @@ from itertools import pairwise
 from operator import attrgetter
 from pathlib import Path
 
-from real_nodes.cluster import eventually
 from real_nodes.keyed_cluster import KeyedCluster
+from waiting import until
 
 import rewind
 from chaos.deletions.operator import BACKUP_FAULTS
@@ -48,7 +48,7 @@ def check_all(deployment: Deployment) -> Checks:
 
 
 def _wait(condition: Callable[[], bool], what: str) -> None:
-    eventually(condition, what, FINISH_S, poll_s=1.0)
+    until(condition, what, limit_s=FINISH_S, poll_s=1.0)
 
 
 def _all_events(store: rewind.Store) -> list[rewind.Event]:

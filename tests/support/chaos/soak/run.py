@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from subprocess import TimeoutExpired
 
-from real_nodes.cluster import eventually
+from waiting import until
 
 from chaos.deletions.operator import StepError
 from chaos.nemesis import TURN_S, Nemesis
@@ -46,7 +46,7 @@ def run_soak(seed: int, seconds: float, directory: Path, log: Callable[[str], No
     with deployed(directory, window_s) as deployment:
         deployment.note = lambda text: log(f"{time.monotonic() - begun_s:6.1f} s  {text}")
         for journal in Journal.MAILS, Journal.FOLLOWED:
-            eventually(lambda journal=journal: any(deployment.site.read(journal)), f"the journal `{journal}` begins")
+            until(lambda journal=journal: any(deployment.site.read(journal)), f"the journal `{journal}` begins")
         deployment.note("the first window begins")
         first = measure(deployment, window_s)
         faults = _inject_faults(deployment, seed, seconds - 2 * window_s)

@@ -9,10 +9,11 @@ from datetime import UTC, datetime, timedelta
 import django
 import psycopg
 import pytest
-from app_examples.domain import CODEC, WAIT_S, Added, append, commands_on, refuse, until
+from app_examples.domain import CODEC, WAIT_S, Added, append, commands_on, refuse
 from django.conf import settings
 from django.db import IntegrityError, connections, models, transaction
 from django.db.backends.signals import connection_created
+from waiting import until
 
 import rewind
 from rewind import InvalidArgument

@@ -8,9 +8,10 @@ from functools import partial
 import psycopg
 import pytest
 import sqlalchemy
-from app_examples.domain import CODEC, WAIT_S, append, until
+from app_examples.domain import CODEC, WAIT_S, append
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from waiting import until
 
 import rewind
 from rewind.app import AsyncProjection, Projection, ProjectionFailed

@@ -11,8 +11,8 @@ from itertools import count
 
 import psycopg
 import pytest
-from real_nodes.cluster import eventually
 from real_nodes.keyed_cluster import command
+from waiting import until
 
 from rewind import NewEvent
 
@@ -121,7 +121,7 @@ def test_a_signal_cancels_a_running_pass_and_a_second_one_aborts(run, server, da
         seen = set()
         for _ in range(2):
             blocked = "select virtualtransaction from pg_locks where not granted"
-            eventually(lambda blocked=blocked: set(database.execute(blocked)) - seen, "another query is blocked")
+            until(lambda blocked=blocked: set(database.execute(blocked)) - seen, "another query is blocked")
             seen.update(database.execute(blocked))
             end()
 
@@ -154,7 +154,7 @@ def test_the_usual_timeouts_do_not_end_an_import(run, database, source, before):
 
 def test_a_follower_goes_on_after_its_table_is_rewritten(run, server, database, source, before):
     def commit_once_it_blocks():
-        eventually(lambda: database.execute("select 1 from pg_locks where not granted").fetchall(), "a query waits")
+        until(lambda: database.execute("select 1 from pg_locks where not granted").fetchall(), "a query waits")
         migration.commit()
 
     with ThreadPoolExecutor() as pool, psycopg.connect(server.url) as migration:
@@ -199,7 +199,7 @@ def test_no_error_shows_the_password(run, server, start):
 def test_an_existing_group_and_the_loss_of_order_are_named(run, cluster, store, source):
     unordered = store.with_context("default")
     with unordered.group("mailer"):
-        eventually(unordered.groups, "the group exists")
+        until(unordered.groups, "the group exists")
 
     output = run(*source, into="default")
 

@@ -21,6 +21,7 @@ from hypothesis import settings
 from tiers import QUICK_TIER, Share, share_of, tier_of
 
 from rewind_cluster import fast
+from rewind_node.testing import MemoryCluster
 
 CLONE_NEWNET = 0x40000000  # of <sched.h>; Python has `os.unshare` from 3.12 on
 SIOCSIFFLAGS, IFF_UP = 0x8914, 0x1  # of <linux/sockios.h> and <net/if.h>: the quick tier needs no `ip`
@@ -85,6 +86,26 @@ def quiet_logs() -> Iterator[None]:
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(50))
     yield
     structlog.configure(**before)
+
+
+@pytest.fixture(scope="session")
+def default_partitions() -> int:
+    """Return the number of partitions in modules without `MEMORY_PARTITIONS`. A folder may override this fixture."""
+    return 2
+
+
+@pytest.fixture(scope="module")
+def memory(request: pytest.FixtureRequest, default_partitions: int) -> Iterator[MemoryCluster]:
+    """Return a real node in memory that the tests of a module share."""
+    with MemoryCluster(partitions=getattr(request.module, "MEMORY_PARTITIONS", default_partitions)) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def fresh_memory(request: pytest.FixtureRequest, default_partitions: int) -> Iterator[MemoryCluster]:
+    """Return a real node in memory for one test alone."""
+    with MemoryCluster(partitions=getattr(request.module, "MEMORY_PARTITIONS", default_partitions)) as cluster:
+        yield cluster
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -26,12 +26,6 @@ from rewind_node.testing import MemoryCluster
 EXAMPLES = Path(__file__).parents[2] / "client" / "examples"
 
 
-@pytest.fixture
-def memory() -> Iterator[MemoryCluster]:
-    with MemoryCluster(partitions=2) as cluster:
-        yield cluster
-
-
 @contextmanager
 def running(name: str, url: str, *flags: str) -> Iterator[subprocess.Popen[str]]:
     command = [sys.executable, "-W", "error::ResourceWarning", str(EXAMPLES / name), "--servers", url, *flags]
@@ -58,15 +52,15 @@ def ask(port: int, path: str, key: str | None = None, **body: object) -> tuple[i
         return response.status, json.load(response)
 
 
-def test_the_web_application_takes_a_command_once_and_reads_its_writes(memory: MemoryCluster) -> None:
-    with running("web_application.py", memory.url, "--port=0") as program:
+def test_the_web_application_takes_a_command_once_and_reads_its_writes(fresh_memory: MemoryCluster) -> None:
+    with running("web_application.py", fresh_memory.url, "--port=0") as program:
         port = port_of(program)
         pay = partial(ask, port, "/orders/7/payments")
 
         first = pay("a", cents=990)
         assert ask(port, f"/orders/7?token={first[1]['token']}")[1]["paid_cents"] == 990
         assert (first[0], pay("a", cents=990), pay("a", cents=1)[0]) == (201, first, 409)
-        with memory.outcome_unknown(written=True):
+        with fresh_memory.outcome_unknown(written=True):
             assert pay("b", cents=10)[0] == 503
         assert ask(port, f"/orders/7?token={pay('b', cents=10)[1]['token']}")[1]["paid_cents"] == 1000
         assert [ask(port, path)[0] for path in ("/orders/8", "/orders/7?token=wrong")] == [404, 400]
@@ -77,10 +71,12 @@ def test_the_web_application_takes_a_command_once_and_reads_its_writes(memory: M
         assert ask(port, "/orders/7") == (200, {"paid_cents": 1000, "receipts": 2})
 
 
-def test_the_web_application_stopped_among_requests_ends_in_order_and_doubles_nothing(memory: MemoryCluster) -> None:
+def test_the_web_application_stopped_among_requests_ends_in_order_and_doubles_nothing(
+    fresh_memory: MemoryCluster,
+) -> None:
     source, taken = random.Random(1), 0
     for stop in (signal.SIGTERM, signal.SIGINT):
-        with running("web_application.py", memory.url, "--port=0") as program:
+        with running("web_application.py", fresh_memory.url, "--port=0") as program:
             port = port_of(program)
             assert ask(port, "/orders/7/payments", "0", cents=1)[1]["version"] == 1
 
@@ -97,11 +93,11 @@ def test_the_web_application_stopped_among_requests_ends_in_order_and_doubles_no
 
 
 @pytest.mark.asyncio
-async def test_the_lifespan_leaves_no_task_wherever_it_is_cancelled(memory: MemoryCluster) -> None:
+async def test_the_lifespan_leaves_no_task_wherever_it_is_cancelled(fresh_memory: MemoryCluster) -> None:
     lifespan = runpy.run_path(str(EXAMPLES / "web_application.py"))["lifespan"]
 
     async def live() -> None:
-        async with lifespan(memory.url, None):
+        async with lifespan(fresh_memory.url, None):
             await asyncio.sleep(0)
 
     for attempt in count():
@@ -129,10 +125,10 @@ class OriginalClient:
 
 
 @pytest.fixture
-def original(memory: MemoryCluster) -> Iterator[OriginalClient]:
+def original(fresh_memory: MemoryCluster) -> Iterator[OriginalClient]:
     query, stream = (f"ipc://@rewind-test-{uuid4()}" for _ in range(2))
     with (
-        running("original_protocol.py", memory.url, "--query", query, "--stream", stream) as program,
+        running("original_protocol.py", fresh_memory.url, "--query", query, "--stream", stream) as program,
         zmq.Context() as sockets,
         sockets.socket(zmq.REQ) as requests,
         sockets.socket(zmq.SUB) as news,
@@ -174,12 +170,12 @@ def test_the_gateway_outlives_bad_requests_and_broadcasts_a_chain_of_ids(origina
     assert original.ask(b"QUERY", heard[-2][0], b"") == [heard[-1][0], b"last", b"END"]
 
 
-def test_the_revenue_by_country_is_right_only_in_one_order(memory, capsys) -> None:
+def test_the_revenue_by_country_is_right_only_in_one_order(fresh_memory, capsys) -> None:
     main = runpy.run_path(str(EXAMPLES / "customers_and_orders.py"))["main"]
 
-    main(["--servers", memory.url])
+    main(["--servers", fresh_memory.url])
     ordered = capsys.readouterr().out
-    main(["--servers", memory.url, "--unordered"])
+    main(["--servers", fresh_memory.url, "--unordered"])
 
     assert ordered == "France: 200 €\nSpain: 500 €\n"
     assert "unknown customer" in capsys.readouterr().out

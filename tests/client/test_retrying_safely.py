@@ -18,10 +18,10 @@ from waiting import until
 import rewind
 from rewind import ANY, NO_STREAM, Condition, Match, NewEvent, OutcomeUnknown
 from rewind.app import Codec, Commands, Erased, Reactor
-from rewind_node.testing import MemoryCluster
 
 ID = UUID(int=7)
 SHORT_S, WAIT_S = 0.3, 30
+MEMORY_PARTITIONS = 1
 
 
 @dataclass
@@ -32,20 +32,14 @@ class Paid:
 CODEC = Codec(Paid | Erased)
 
 
-@pytest.fixture(scope="module")
-def cluster():
-    with MemoryCluster(partitions=1) as cluster:
-        yield cluster
-
-
 @pytest.fixture
-def connect(cluster):
+def connect(memory):
     """Return a function that opens another store on the test's context. It knows as little as another process."""
     with ExitStack() as stack:
-        context = stack.enter_context(rewind.connect(cluster.url)).create_context(uuid4().hex, ordered=True).name
+        context = stack.enter_context(rewind.connect(memory.url)).create_context(uuid4().hex, ordered=True).name
 
         def connect():
-            store = stack.enter_context(rewind.connect(cluster.url, context=context, timeout=WAIT_S))
+            store = stack.enter_context(rewind.connect(memory.url, context=context, timeout=WAIT_S))
             store.append("warm-up", NewEvent("T", b""))  # so that a short timeout is not spent on opening a session
             return store
 
@@ -125,9 +119,9 @@ def test_no_way_that_the_manual_shows_is_without_a_test():
 
 
 @each_write
-def test_a_repetition_writes_nothing_more(cluster, connect, way):
+def test_a_repetition_writes_nothing_more(memory, connect, way):
     store = connect()
-    unknown_outcome(cluster, partial(way, store))
+    unknown_outcome(memory, partial(way, store))
     until(lambda: payments(store))
 
     assert repeat(way, store, connect) == ((rewind.StaleMark, 1) if way is with_mark else FIRST_RESULT)
@@ -135,18 +129,18 @@ def test_a_repetition_writes_nothing_more(cluster, connect, way):
 
 @pytest.mark.slow
 @each_write
-def test_a_repetition_writes_what_the_first_attempt_did_not(cluster, connect, way):
+def test_a_repetition_writes_what_the_first_attempt_did_not(memory, connect, way):
     store = connect()
-    unknown_outcome(cluster, partial(way, store), written=False)
+    unknown_outcome(memory, partial(way, store), written=False)
 
     assert repeat(way, store, connect) == (1, 1)
 
 
 @each_write
 @each_deletion
-def test_a_repetition_after_a_deletion_is_refused_or_written_again(cluster, connect, way, delete):
+def test_a_repetition_after_a_deletion_is_refused_or_written_again(memory, connect, way, delete):
     store = connect()
-    unknown_outcome(cluster, partial(way, store))
+    unknown_outcome(memory, partial(way, store))
     until(lambda: payments(store))
     delete(connect())
 
@@ -189,8 +183,8 @@ def test_the_same_id_with_a_newer_expected_version_is_a_new_append(connect):
 
 
 @pytest.mark.parametrize("written", [True, False])
-def test_the_parts_and_marks_of_a_pickled_error_are_written_once_and_together(cluster, connect, written):
-    error = unknown_outcome(cluster, partial(with_mark, connect()), written=written)
+def test_the_parts_and_marks_of_a_pickled_error_are_written_once_and_together(memory, connect, written):
+    error = unknown_outcome(memory, partial(with_mark, connect()), written=written)
     copy, other = pickle.loads(pickle.dumps(error)), connect()  # noqa: S301 - our own bytes
 
     try:
@@ -201,9 +195,9 @@ def test_the_parts_and_marks_of_a_pickled_error_are_written_once_and_together(cl
     assert (payments(other), other.mark("input")) == (1, 1)
 
 
-def test_another_thread_of_the_same_store_can_append_the_parts_of_an_append_with_any(cluster, connect):
+def test_another_thread_of_the_same_store_can_append_the_parts_of_an_append_with_any(memory, connect):
     store = connect()
-    error = unknown_outcome(cluster, partial(with_same_objects, store))
+    error = unknown_outcome(memory, partial(with_same_objects, store))
 
     with ThreadPoolExecutor() as pool:
         [result] = pool.submit(store.append_many, error.parts, marks=error.marks).result()
@@ -211,11 +205,11 @@ def test_another_thread_of_the_same_store_can_append_the_parts_of_an_append_with
     assert (result.version, payments(store)) == (1, 1)
 
 
-def test_the_error_of_an_append_with_a_condition_offers_no_marks_without_their_events(cluster, connect):
+def test_the_error_of_an_append_with_a_condition_offers_no_marks_without_their_events(memory, connect):
     store, parts = connect(), [("order", NewEvent("Paid", b""), ANY)]
     write = partial(store.append_many, parts, marks={"input": 1}, condition=Condition(Match(tags=["key"])))
 
-    error = unknown_outcome(cluster, write, written=False)
+    error = unknown_outcome(memory, write, written=False)
 
     with pytest.raises(rewind.InvalidArgument):
         store.append_many(error.parts, marks=error.marks)
@@ -244,22 +238,22 @@ def test_an_identified_append_and_the_example_of_a_command_write_once(connect):
     assert [store.version("order-1"), pay_order("order", "key", 5), pay_order("order", "key", 5)] == [1, 1, 1]
 
 
-def test_the_web_request_asks_for_a_repetition_which_writes_once(cluster, connect):
+def test_the_web_request_asks_for_a_repetition_which_writes_once(memory, connect):
     impatient, other = Mock(append=partial(connect().append, timeout=SHORT_S)), connect()
 
-    with cluster.outcome_unknown(written=True):
+    with memory.outcome_unknown(written=True):
         first = run("request", store=impatient)["add_note"]("order", "key", "Ring twice")
     second = run("request", store=other)["add_note"]("order", "key", "Ring twice")
 
     assert (first, second, other.version("order")) == (503, 201, 1)
 
 
-def test_the_consumer_gives_its_event_back_when_the_append_fails_and_then_writes_once(cluster, connect):
+def test_the_consumer_gives_its_event_back_when_the_append_fails_and_then_writes_once(memory, connect):
     store = connect()
     delivery = Mock(event=next(store.read("warm-up")))
     consume = partial(run, "consumer", group=[delivery], invoice_for=lambda _: b"")
 
-    with cluster.outcome_unknown(written=True):
+    with memory.outcome_unknown(written=True):
         consume(store=Mock(append=partial(store.append, timeout=SHORT_S)))
     consume(store=connect())
 

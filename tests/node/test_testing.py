@@ -15,17 +15,12 @@ from rewind_node.testing import MemoryCluster
 
 SHORT_S = 0.5  # the timeout of a call that is to fail
 PLACED = NewEvent("OrderPlaced", b"{}")
+MEMORY_PARTITIONS = 1
 
 
 @pytest.fixture
-def memory() -> Iterator[MemoryCluster]:
-    with MemoryCluster(partitions=1) as cluster:
-        yield cluster
-
-
-@pytest.fixture
-def store(memory: MemoryCluster) -> Iterator[rewind.Store]:
-    with rewind.connect(memory.url) as store:
+def store(fresh_memory: MemoryCluster) -> Iterator[rewind.Store]:
+    with rewind.connect(fresh_memory.url) as store:
         store.append("order-0", PLACED)
         yield store
 
@@ -94,8 +89,8 @@ def test_it_leaves_no_thread_no_socket_and_no_output(capfd: pytest.CaptureFixtur
 
 
 @pytest.mark.slow
-def test_while_it_is_unavailable_nothing_is_written_or_read(memory: MemoryCluster, store: rewind.Store) -> None:
-    with memory.unavailable():
+def test_while_it_is_unavailable_nothing_is_written_or_read(fresh_memory: MemoryCluster, store: rewind.Store) -> None:
+    with fresh_memory.unavailable():
         with pytest.raises(rewind.Unavailable):
             store.append("order-1", PLACED, timeout=SHORT_S)
         with pytest.raises(rewind.DeadlineExceeded):
@@ -104,8 +99,8 @@ def test_while_it_is_unavailable_nothing_is_written_or_read(memory: MemoryCluste
     assert store.append("order-1", PLACED).version == 1
 
 
-def test_a_full_disk_refuses_appends_and_serves_reads(memory: MemoryCluster, store: rewind.Store) -> None:
-    with memory.storage_full():
+def test_a_full_disk_refuses_appends_and_serves_reads(fresh_memory: MemoryCluster, store: rewind.Store) -> None:
+    with fresh_memory.storage_full():
         with pytest.raises(rewind.StorageFull):
             store.append("order-1", PLACED, timeout=SHORT_S)
         assert store.version("order-0") == 1
@@ -116,9 +111,9 @@ def test_a_full_disk_refuses_appends_and_serves_reads(memory: MemoryCluster, sto
 @pytest.mark.parametrize("expected", [ANY, NO_STREAM])
 @pytest.mark.parametrize("written", [True, False])
 def test_an_unknown_outcome_is_the_one_asked_for_and_can_be_repeated(
-    memory: MemoryCluster, store: rewind.Store, written: bool, expected: int
+    fresh_memory: MemoryCluster, store: rewind.Store, written: bool, expected: int
 ) -> None:
-    with memory.outcome_unknown(written=written), pytest.raises(rewind.OutcomeUnknown):
+    with fresh_memory.outcome_unknown(written=written), pytest.raises(rewind.OutcomeUnknown):
         store.append("order-1", PLACED, expected, timeout=SHORT_S)
 
     assert store.version("order-1") == written
@@ -127,9 +122,9 @@ def test_an_unknown_outcome_is_the_one_asked_for_and_can_be_repeated(
 
 @pytest.mark.parametrize("written", [True, False])
 def test_an_append_that_outlasts_the_failure_succeeds(
-    memory: MemoryCluster, store: rewind.Store, written: bool
+    fresh_memory: MemoryCluster, store: rewind.Store, written: bool
 ) -> None:
-    with memory.outcome_unknown(written=written):
+    with fresh_memory.outcome_unknown(written=written):
         future = store.submit("order-1", PLACED)
         for _ in range(2):  # the first may overtake the append
             store.version("order-1")

@@ -1,4 +1,4 @@
-"""A cluster that the tests of a module share, with a new context for each test, and a PostgreSQL server."""
+"""A new context for each test, and a PostgreSQL server."""
 
 from uuid import uuid4
 
@@ -6,19 +6,12 @@ import pytest
 from postgresql import postgresql_server
 
 import rewind
-from rewind_node.testing import MemoryCluster
-
-
-@pytest.fixture(scope="module")
-def cluster():
-    with MemoryCluster(partitions=2) as cluster:
-        yield cluster
 
 
 @pytest.fixture
-def url(cluster):
-    with rewind.connect(cluster.url) as store:
-        return f"{cluster.url}/{store.create_context(f'app-{uuid4().hex}').name}"
+def url(memory):
+    with rewind.connect(memory.url) as store:
+        return f"{memory.url}/{store.create_context(f'app-{uuid4().hex}').name}"
 
 
 @pytest.fixture

@@ -28,18 +28,18 @@ def run(url, *arguments, lines=None):
 
 
 @pytest.fixture(scope="module")
-def stores(cluster):
+def stores(memory):
     """Yield an original and its copy, which was imported twice."""
-    with rewind.connect(cluster.url) as store:
+    with rewind.connect(memory.url) as store:
         original, copy = (store.create_context(f"imported-{uuid4().hex}").name for _ in range(2))
         source = store.with_context(original)
         for stream in ("erased", "truncated"):
             source.append(stream, [CODEC.encode(Noted(text)) for text in "abcde"])
         source.erase("erased", [1, 2])
         source.truncate_stream("truncated", before=3)
-        lines = run(f"{cluster.url}/{original}", "export").stdout
+        lines = run(f"{memory.url}/{original}", "export").stdout
         for _ in range(2):
-            run(f"{cluster.url}/{copy}", "import", "-", lines=lines)
+            run(f"{memory.url}/{copy}", "import", "-", lines=lines)
         yield source, store.with_context(copy)
 
 

@@ -252,9 +252,9 @@ def test_timers_fire_after_the_main_thread_has_ended(store, url, tmp_path):
 
 
 @pytest.mark.parametrize("what", ["cluster", "context"])
-def test_a_read_model_from_elsewhere_is_refused_with_its_way_out(store, cluster, tmp_path, what):
+def test_a_read_model_from_elsewhere_is_refused_with_its_way_out(store, memory, tmp_path, what):
     database = sqlite(tmp_path / "view.db", LOG)
-    with MemoryCluster(partitions=1) as second, rewind.connect((second if what == "cluster" else cluster).url) as other:
+    with MemoryCluster(partitions=1) as second, rewind.connect((second if what == "cluster" else memory).url) as other:
         append(other, "elsewhere", 1)
         Projection(other, "log", CODEC, database, record).catch_up()
     token, view = append(store, "s", 1).token, Projection(store, "log", CODEC, database, record)

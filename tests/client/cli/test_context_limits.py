@@ -10,18 +10,13 @@ import rewind
 from rewind.cli import program
 from rewind_cluster import feature_levels
 from rewind_cluster.planning import limits
-from rewind_node.testing import MemoryCluster
+
+MEMORY_PARTITIONS = 1
 
 
 @pytest.fixture
-def memory():
-    with MemoryCluster(partitions=1) as cluster:
-        yield cluster
-
-
-@pytest.fixture
-def run(memory, capsys):
-    return lambda words: (program.run(["--servers", memory.url, *words.split()]), *capsys.readouterr())
+def run(fresh_memory, capsys):
+    return lambda words: (program.run(["--servers", fresh_memory.url, *words.split()]), *capsys.readouterr())
 
 
 def is_full(store):
@@ -59,9 +54,9 @@ def test_a_mistyped_name_is_refused(run):
     assert "there is no context 'defualt'" in error
 
 
-def test_limits_wait_for_their_feature_level(run, memory):
+def test_limits_wait_for_their_feature_level(run, fresh_memory):
     run("settings hold-level yes")
-    known = memory._node.state.map
+    known = fresh_memory._node.state.map
     known.first_changes, known.level = list, feature_levels.ERASED_FIELDS
 
     assert run("context limit default --rate 1MB")[0] == 1
@@ -77,17 +72,17 @@ def test_only_so_many_names_have_limits_and_those_of_a_deleted_context_can_be_li
     assert run("context limit team --rate none")[0] == run("context limit default --rate 1MB")[0] == 0
 
 
-def test_limits_outlive_their_context_and_its_retention(run, memory):
+def test_limits_outlive_their_context_and_its_retention(run, fresh_memory):
     steps = "create team", "limit team --max-bytes 1B", "delete team --yes", "create team"
     for words in (*steps, "retention team --max-events 1000 --yes"):
         assert run(f"context {words}")[0] == 0
 
-    with rewind.connect(memory.url, context="team") as store:
+    with rewind.connect(fresh_memory.url, context="team") as store:
         until(lambda: is_full(store), "the context is full")
 
 
-def test_a_change_is_audited_and_a_look_is_not(run, memory, monkeypatch):
-    lines, log = [], memory._node.state.log
+def test_a_change_is_audited_and_a_look_is_not(run, fresh_memory, monkeypatch):
+    lines, log = [], fresh_memory._node.state.log
     monkeypatch.setattr(log, "info", lambda event, **details: lines.append({"event": event, **details}), raising=False)
 
     run("context limit default --rate 1MB")
@@ -97,8 +92,8 @@ def test_a_change_is_audited_and_a_look_is_not(run, memory, monkeypatch):
     assert line.items() >= {"event": "accepted a change of limits", "context": "default", "rate": 10**6}.items()
 
 
-def test_a_context_that_is_full_and_in_debt_reads_acknowledges_erases_and_deletes(run, memory, tmp_path):
-    with rewind.connect(memory.url) as store:
+def test_a_context_that_is_full_and_in_debt_reads_acknowledges_erases_and_deletes(run, fresh_memory, tmp_path):
+    with rewind.connect(fresh_memory.url) as store:
         run("context limit default --max-bytes 1B")
         until(lambda: is_full(store), "the context is full")
         (file := tmp_path / "events.jsonl").write_text('{"stream": "new", "type": "Said", "data": {}}\n')

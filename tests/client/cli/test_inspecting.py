@@ -13,13 +13,8 @@ from rewind import NewEvent
 from rewind.cli import program
 from rewind_cluster.util.formatting import format_bytes
 from rewind_node.cli import command_line
-from rewind_node.testing import MemoryCluster
 
-
-@pytest.fixture(scope="module")
-def memory():
-    with MemoryCluster(partitions=3) as cluster:
-        yield cluster
+MEMORY_PARTITIONS = 3
 
 
 @pytest.fixture

@@ -14,15 +14,9 @@ from rewind.cli import program
 from rewind.formats.line_parsing import parse_line
 from rewind.packing import PackedMetadata
 from rewind_cluster.names import METADATA_BYTES_MAX
-from rewind_node.testing import MemoryCluster
 
 LONG_TAGS = [letter * 255 for letter in "abcd"]
-
-
-@pytest.fixture(scope="module")
-def url():
-    with MemoryCluster(partitions=1) as cluster:
-        yield cluster.url
+MEMORY_PARTITIONS = 1
 
 
 def new_context(url):
@@ -31,21 +25,21 @@ def new_context(url):
 
 
 @pytest.fixture
-def context(url):
-    return new_context(url)
+def context(memory):
+    return new_context(memory.url)
 
 
 @pytest.fixture
-def store(url, context):
-    with rewind.connect(url, context=context) as connected:
+def store(memory, context):
+    with rewind.connect(memory.url, context=context) as connected:
         yield connected
 
 
 @pytest.fixture
-def run(url, context, capsys):
+def run(memory, context, capsys):
     """Return a function that runs the command, and returns its exit code, stdout and stderr."""
     return lambda *words, context=context: (
-        program.run(["--servers", url, "--context", context, *words]),
+        program.run(["--servers", memory.url, "--context", context, *words]),
         *capsys.readouterr(),
     )
 
@@ -88,7 +82,7 @@ def test_tail_shows_only_events_with_all_tags(run, store, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("words", [["export"], ["--json", "read", "s"]])
-def test_a_copy_has_the_same_tags_and_metadata_however_often_it_is_imported(run, import_text, url, store, words):
+def test_a_copy_has_the_same_tags_and_metadata_however_often_it_is_imported(run, import_text, memory, store, words):
     full = {"k": "x" * (METADATA_BYTES_MAX - sum(map(len, LONG_TAGS)) - 30)}
     metadatas = [
         None,
@@ -99,13 +93,13 @@ def test_a_copy_has_the_same_tags_and_metadata_however_often_it_is_imported(run,
     ]
     store.append("s", [NewEvent("T", b"1", metadata=each, tags=LONG_TAGS) for each in metadatas])
     store.append("s", NewEvent("T", b"1", metadata={"$tags": LONG_TAGS}))
-    text, other = run(*words)[1], new_context(url)
+    text, other = run(*words)[1], new_context(memory.url)
 
     codes = [import_text(text, context=other)[0] for _ in range(2)]
 
     assert codes == [0, 0]
     assert ["tags" in json.loads(each) for each in text.splitlines()] == [True] * 5 + [False]
-    with rewind.connect(url, context=other) as copy:
+    with rewind.connect(memory.url, context=other) as copy:
         ours, copied = ([(e.id, e.tags, {**e.metadata, "time": 0}) for e in each.read("s")] for each in (store, copy))
         assert copied == ours
         assert len(list(copy.read_all(tags=LONG_TAGS))) == 5

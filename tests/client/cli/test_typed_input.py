@@ -11,16 +11,10 @@ import rewind
 from rewind import InvalidArgument, NewEvent
 from rewind.cli import program
 from rewind.formats.times import parse_time, time_text
-from rewind_node.testing import MemoryCluster
 from rewind_node.tools.options import UsageError, parse_time_us
 
 NOT_TIMESTAMPS = [20270301, *(1_800_000_000 * 1000**power for power in range(4))]
-
-
-@pytest.fixture(scope="module")
-def memory():
-    with MemoryCluster(partitions=1) as cluster:
-        yield cluster
+MEMORY_PARTITIONS = 1
 
 
 @pytest.fixture

@@ -18,18 +18,12 @@ from rewind.app import AsyncCommands, AsyncProjection, AsyncReactor, AsyncTimers
 from rewind.app.base.runtimes import Asyncio
 from rewind.engine import cancellation
 from rewind.engine.clock import time_limit
-from rewind_node.testing import MemoryCluster
 
 pytestmark = pytest.mark.asyncio
 
 EVENT = CODEC.encode(Added(1))
 SEEDS = 6
-
-
-@pytest.fixture(scope="module")
-def cluster():
-    with MemoryCluster(partitions=1) as cluster:
-        yield cluster
+MEMORY_PARTITIONS = 1
 
 
 @asynccontextmanager
@@ -185,13 +179,13 @@ def check_promises(world):
 @pytest.mark.parametrize(
     "block", [connecting, connected, borrowed, subscription, group, sibling, projection, timers, reactor]
 )
-async def test_a_block_that_is_cancelled_again_and_again_keeps_its_promises(cluster, tmp_path, caplog, block):
-    async with new_context(cluster, tmp_path) as world:
+async def test_a_block_that_is_cancelled_again_and_again_keeps_its_promises(memory, tmp_path, caplog, block):
+    async with new_context(memory, tmp_path) as world:
         points = range(1, await cancel_at(None, block(world)) + 1)
         check_promises(world)
 
     for point in Random(block.__name__).sample(points, min(len(points), scaled(SEEDS))):
-        async with new_context(cluster, tmp_path) as world:
+        async with new_context(memory, tmp_path) as world:
             await cancel_at(point, block(world))
 
             check_promises(world)
@@ -204,9 +198,9 @@ async def after_many_turns(call):
     call()
 
 
-async def test_a_cancelled_call_outlasts_its_thread_and_then_raises(cluster, tmp_path):
+async def test_a_cancelled_call_outlasts_its_thread_and_then_raises(memory, tmp_path):
     may_end, ended = threading.Event(), []
-    async with new_context(cluster, tmp_path) as world:
+    async with new_context(memory, tmp_path) as world:
         release = asyncio.create_task(after_many_turns(may_end.set))
 
         with anyio.CancelScope() as scope:
@@ -216,9 +210,9 @@ async def test_a_cancelled_call_outlasts_its_thread_and_then_raises(cluster, tmp
         assert (ended, scope.cancelled_caught, release.done()) == ([True], True, True)
 
 
-async def test_closing_ends_at_its_timeout_and_then_raises_the_cancellation(cluster):
-    store = await rewind.connect_async(cluster.url, timeout=WAIT_S)
-    with cluster.unavailable(), anyio.CancelScope() as scope:
+async def test_closing_ends_at_its_timeout_and_then_raises_the_cancellation(memory):
+    store = await rewind.connect_async(memory.url, timeout=WAIT_S)
+    with memory.unavailable(), anyio.CancelScope() as scope:
         submitted = await store.submit("source", EVENT)
         scope.cancel()
         await store.close(timeout=0.05)
@@ -228,7 +222,7 @@ async def test_closing_ends_at_its_timeout_and_then_raises_the_cancellation(clus
 
 
 @pytest.mark.parametrize("how", ["run", "catch_up", "async with"])
-async def test_the_transaction_of_a_handler_that_hangs_gets_one_cancellation(cluster, tmp_path, monkeypatch, how):
+async def test_the_transaction_of_a_handler_that_hangs_gets_one_cancellation(memory, tmp_path, monkeypatch, how):
     database, ends = sqlite(tmp_path / "view.db", LOG), []
     monkeypatch.setattr("rewind.app.base.background.GRACE_US", 1000)
     monkeypatch.setattr(cancellation, "GRACE_US", WAIT_S * 10**6)
@@ -246,7 +240,7 @@ async def test_the_transaction_of_a_handler_that_hangs_gets_one_cancellation(clu
         scope.cancel()
         await asyncio.Future()
 
-    async with new_context(cluster, tmp_path) as world:
+    async with new_context(memory, tmp_path) as world:
         await world.store.append("source", EVENT)
         view = AsyncProjection(world.store, "log", CODEC, begin, hang)
         with anyio.CancelScope() as scope:
@@ -258,7 +252,7 @@ async def test_the_transaction_of_a_handler_that_hangs_gets_one_cancellation(clu
         assert (ends, scope.cancelled_caught, view.is_running) == (["rolled back"], True, False)
 
 
-async def test_a_batch_finishes_although_its_block_is_cancelled(cluster, tmp_path, monkeypatch):
+async def test_a_batch_finishes_although_its_block_is_cancelled(memory, tmp_path, monkeypatch):
     database = sqlite(tmp_path / "view.db", LOG)
     monkeypatch.setattr("rewind.app.base.background.GRACE_US", WAIT_S * 10**6)
 
@@ -266,7 +260,7 @@ async def test_a_batch_finishes_although_its_block_is_cancelled(cluster, tmp_pat
         scope.cancel()
         await after_many_turns(lambda: record(*arguments))
 
-    async with new_context(cluster, tmp_path) as world:
+    async with new_context(memory, tmp_path) as world:
         await world.store.append("source", EVENT)
         with anyio.CancelScope() as scope:
             async with AsyncProjection(world.store, "log", CODEC, database, apply):
@@ -275,7 +269,7 @@ async def test_a_batch_finishes_although_its_block_is_cancelled(cluster, tmp_pat
     assert logged(database) == [("source", 1)]
 
 
-async def test_waits_end_normally_in_a_task_that_has_had_a_cancellation(cluster, tmp_path):
+async def test_waits_end_normally_in_a_task_that_has_had_a_cancellation(memory, tmp_path):
     async def clean_up(world):
         asyncio.current_task().cancel()
         with suppress(asyncio.CancelledError):
@@ -284,7 +278,7 @@ async def test_waits_end_normally_in_a_task_that_has_had_a_cancellation(cluster,
         async with world.store.subscribe() as idle, world.store.group("g") as member:
             return await idle.poll(timeout=0.01), await member.poll(timeout=0.01)
 
-    async with new_context(cluster, tmp_path) as world:
+    async with new_context(memory, tmp_path) as world:
         assert await asyncio.create_task(clean_up(world)) == ([], [])
 
 
@@ -298,9 +292,9 @@ async def time_out():
         await asyncio.Future()
 
 
-async def test_a_handler_is_retried_after_a_failed_task_group_and_after_a_timeout_of_its_own(cluster, tmp_path):
+async def test_a_handler_is_retried_after_a_failed_task_group_and_after_a_timeout_of_its_own(memory, tmp_path):
     steps = [fail_in_a_group, time_out, lambda: None]
-    async with new_context(cluster, tmp_path) as world:
+    async with new_context(memory, tmp_path) as world:
         view = AsyncProjection(world.store, "log", CODEC, sqlite(world.path), lambda *_: steps.pop(0)())
         async with view:
             await view.wait_for((await world.store.append("source", EVENT)).token, timeout=WAIT_S)
@@ -309,7 +303,7 @@ async def test_a_handler_is_retried_after_a_failed_task_group_and_after_a_timeou
 
 
 @pytest.mark.parametrize("places", [(0, 1), (1, 2), (2, 2)], ids=["two handlers", "handler and hook", "one hook"])
-async def test_a_timeout_after_a_caught_task_group_does_not_end_a_projection(cluster, tmp_path, places):
+async def test_a_timeout_after_a_caught_task_group_does_not_end_a_projection(memory, tmp_path, places):
     calls = []
 
     async def call(*_):
@@ -319,7 +313,7 @@ async def test_a_timeout_after_a_caught_task_group_does_not_end_a_projection(clu
                 if place == calls[-1]:
                     await step()
 
-    async with new_context(cluster, tmp_path) as world:
+    async with new_context(memory, tmp_path) as world:
         await world.store.append("source", [EVENT] * 2)
         await AsyncProjection(world.store, "log", CODEC, sqlite(world.path), call, after_commit=call).catch_up()
 
@@ -339,12 +333,12 @@ async def test_a_cancellation_that_comes_with_a_timeout_is_not_lost():
     assert task.cancelled()
 
 
-async def test_a_failure_of_concurrent_work_ends_the_rest_and_leaves_its_caller_uncancelled(cluster, tmp_path):
+async def test_a_failure_of_concurrent_work_ends_the_rest_and_leaves_its_caller_uncancelled(memory, tmp_path):
     async def work(fails):
         await (asyncio.sleep(0) if fails else asyncio.Future())
         refuse()
 
-    async with new_context(cluster, tmp_path) as world:
+    async with new_context(memory, tmp_path) as world:
         with pytest.raises(Exception, match=r"^$") as failure:
             await Asyncio(world.store).map(work, [False, True, False])
 

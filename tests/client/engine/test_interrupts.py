@@ -16,7 +16,6 @@ import pytest
 import rewind
 from rewind import NewEvent, RewindError
 from rewind.tokens import parse_token
-from rewind_node.testing import MemoryCluster
 
 PACKAGE = str(Path(rewind.__file__).parent)
 EVENT = NewEvent("T", b"")
@@ -25,6 +24,7 @@ WAIT_S = 20
 # Each test draws among the points below these functions, so that short ones get their share.
 LOOP_STEPS = ["_step", "_receive", "_deliver", "complete", "append", "start", "prefetch"]
 THREAD_STEPS = ["_iterate", "_accept_calls", "receive", "_deliver", "complete"]
+MEMORY_PARTITIONS = 1
 
 
 class Interrupt:
@@ -49,12 +49,6 @@ class Interrupt:
 def drawn(seed, steps):
     random = Random(seed)
     return Interrupt(random.randint(1, 150), random.choice(steps))
-
-
-@pytest.fixture(scope="module")
-def url():
-    with MemoryCluster(partitions=1) as cluster:
-        yield cluster.url
 
 
 def position(subscription):
@@ -97,10 +91,10 @@ async def interrupt_the_loop(url, seed):
         check_whole(subscription, start, seen, seed)
 
 
-def test_an_interrupted_event_loop_ends_all_calls_and_skips_no_event(url):
+def test_an_interrupted_event_loop_ends_all_calls_and_skips_no_event(memory):
     for seed in range(SEEDS):
         with asyncio.Runner() as runner:
-            task = runner.get_loop().create_task(interrupt_the_loop(url, seed))
+            task = runner.get_loop().create_task(interrupt_the_loop(memory.url, seed))
             try:
                 runner.get_loop().run_until_complete(task)
             except KeyboardInterrupt:
@@ -109,7 +103,7 @@ def test_an_interrupted_event_loop_ends_all_calls_and_skips_no_event(url):
                 sys.setprofile(None)
 
 
-def test_an_interrupted_thread_ends_all_calls_and_skips_no_event(url):
+def test_an_interrupted_thread_ends_all_calls_and_skips_no_event(memory):
     def call(store, submitted):
         while True:
             submitted.append(store.submit("s", EVENT))
@@ -121,7 +115,7 @@ def test_an_interrupted_thread_ends_all_calls_and_skips_no_event(url):
             work()
 
     for seed in range(SEEDS):
-        with rewind.connect(url, timeout=600) as store, store.subscribe(after=rewind.NOW) as subscription:
+        with rewind.connect(memory.url, timeout=600) as store, store.subscribe(after=rewind.NOW) as subscription:
             start, seen, submitted = position(subscription), [], []
             works = [partial(seen.extend, subscription), *[partial(call, store, submitted)] * 2]
             threads = [threading.Thread(target=until_closed, args=[work], daemon=True) for work in works]
@@ -143,11 +137,11 @@ def test_an_interrupted_thread_ends_all_calls_and_skips_no_event(url):
     ("kind", "below"),
     [("read", "StreamPage.accept"), ("read_all", "LeasedRead.pop"), ("subscribe", "LeasedBuffer.pop")],
 )
-async def test_an_interrupted_reader_continues_without_a_gap_or_refuses(url, is_async, kind, below):
+async def test_an_interrupted_reader_continues_without_a_gap_or_refuses(memory, is_async, kind, below):
     stream = f"{is_async}-{kind}-stream"
-    with rewind.connect(url) as blocking:
+    with rewind.connect(memory.url) as blocking:
         blocking.append(stream, [EVENT] * 3)
-        async with rewind.connect_async(url) as awaited:
+        async with rewind.connect_async(memory.url) as awaited:
             store = awaited if is_async else blocking
             for point in count(1):
                 reader = store.read(stream) if kind == "read" else getattr(store, kind)(prefix=stream)
@@ -192,7 +186,7 @@ def future_wait(store):
 
 
 @pytest.mark.parametrize("prepare", [subscription_wait, group_wait, future_wait])
-def test_an_interrupt_within_a_condition_variable_is_raised_as_it_is_and_leaves_the_lock_free(url, prepare):
+def test_an_interrupt_within_a_condition_variable_is_raised_as_it_is_and_leaves_the_lock_free(memory, prepare):
     def interrupt(frame, event, _):
         nonlocal left
         if event in ("call", "c_return") and frame.f_code.co_filename == threading.__file__:
@@ -200,7 +194,7 @@ def test_an_interrupt_within_a_condition_variable_is_raised_as_it_is_and_leaves_
             if not left:
                 raise KeyboardInterrupt
 
-    with rewind.connect(url) as store:
+    with rewind.connect(memory.url) as store:
         wait, finish = prepare(store)
         interrupts = 0
         for point in range(1, 30):

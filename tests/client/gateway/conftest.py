@@ -14,10 +14,9 @@ from rewind.gateway import connections
 from rewind_node.testing import MemoryCluster
 
 
-@pytest.fixture(scope="module")
-def memory() -> Iterator[MemoryCluster]:
-    with MemoryCluster(partitions=3) as cluster:
-        yield cluster
+@pytest.fixture(scope="session")
+def default_partitions() -> int:
+    return 3
 
 
 @pytest.fixture

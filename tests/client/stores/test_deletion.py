@@ -31,12 +31,6 @@ def versions(events: Any) -> list[int]:
     return [event.version for event in events]
 
 
-@pytest.fixture(scope="module")
-def memory() -> Iterator[MemoryCluster]:
-    with MemoryCluster(partitions=2) as cluster:
-        yield cluster
-
-
 @pytest.fixture
 def context(memory: MemoryCluster) -> str:
     with rewind.connect(memory.url) as store:

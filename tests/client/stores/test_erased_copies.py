@@ -30,12 +30,6 @@ def outdate() -> Iterator[Callable[[], None]]:
         yield lambda: jumps_ns.append(COPY_AGE_MAX_US * 1000)
 
 
-@pytest.fixture(scope="module")
-def memory() -> Iterator[testing.MemoryCluster]:
-    with testing.MemoryCluster(partitions=2) as cluster:
-        yield cluster
-
-
 @pytest.fixture(params=[BlockingShell, AsyncioShell])
 def shell(request: pytest.FixtureRequest, memory: testing.MemoryCluster) -> Iterator[Any]:
     with rewind.connect(memory.url) as store:

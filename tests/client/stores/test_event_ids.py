@@ -10,15 +10,9 @@ from client_lab.both_shells import AsyncioShell, BlockingShell
 import rewind
 from rewind import NO_STREAM, NewEvent
 from rewind.cli import run
-from rewind_node.testing import MemoryCluster
 
 ID = UUID(int=7)
-
-
-@pytest.fixture(scope="module")
-def memory():
-    with MemoryCluster(partitions=1) as cluster:
-        yield cluster
+MEMORY_PARTITIONS = 1
 
 
 @pytest.fixture(params=[BlockingShell, AsyncioShell])

@@ -8,15 +8,9 @@ from client_lab.both_shells import AsyncioShell, BlockingShell
 
 import rewind
 from rewind import ANY, NewEvent
-from rewind_node.testing import MemoryCluster
 
 EVENT = NewEvent("T", b"")
-
-
-@pytest.fixture(scope="module")
-def memory():
-    with MemoryCluster(partitions=6) as cluster:  # more than a read asks at a time
-        yield cluster
+MEMORY_PARTITIONS = 6  # more than a read asks at a time
 
 
 @pytest.fixture(params=[BlockingShell, AsyncioShell])

@@ -17,12 +17,7 @@ from rewind_node.testing import MemoryCluster
 ORDER = attrgetter("timestamp", "partition", "position")
 TYPES = ("A", "B", "C")
 EVENT = NewEvent("A", b"")
-
-
-@pytest.fixture(scope="module")
-def memory():
-    with MemoryCluster(partitions=20) as cluster:  # more than a read asks at a time
-        yield cluster
+MEMORY_PARTITIONS = 20  # more than a read asks at a time
 
 
 @pytest.fixture(scope="module")

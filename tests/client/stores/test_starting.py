@@ -11,15 +11,9 @@ from rewind import NewEvent
 from rewind_node.testing import MemoryCluster
 
 
-@pytest.fixture
-def cluster() -> Iterator[MemoryCluster]:
-    with MemoryCluster(partitions=2) as cluster:
-        yield cluster
-
-
 @pytest.fixture(params=[BlockingShell, AsyncioShell])
-def shell(request: pytest.FixtureRequest, cluster: MemoryCluster) -> Iterator[Any]:
-    shell = request.param(cluster.url)
+def shell(request: pytest.FixtureRequest, fresh_memory: MemoryCluster) -> Iterator[Any]:
+    shell = request.param(fresh_memory.url)
     yield shell
     shell.close()
 
@@ -52,10 +46,10 @@ def test_a_new_group_has_a_status_as_soon_as_it_is_joined(shell: Any, monkeypatc
     assert (status.lag, len(status.members)) == (1, 1)
 
 
-def test_a_group_can_be_joined_while_the_cluster_is_unavailable(cluster: MemoryCluster, shell: Any) -> None:
+def test_a_group_can_be_joined_while_the_cluster_is_unavailable(fresh_memory: MemoryCluster, shell: Any) -> None:
     shell.call("append", "s", NewEvent("T", b""))
 
-    with cluster.unavailable():
+    with fresh_memory.unavailable():
         group = shell.call("group", "mailer", timeout=0.05)
 
     assert shell.take(group, 1)[0].event.stream == "s"

@@ -231,11 +231,11 @@ def test_a_fold_that_cannot_be_continued_is_not_interrupted(make, store, clock, 
     assert commands.execute("s", add()).state == commands.load("s").state == 24
 
 
-def test_a_load_does_not_wait_for_a_full_disk_and_a_command_says_what_it_waits_for(make, cluster):
+def test_a_load_does_not_wait_for_a_full_disk_and_a_command_says_what_it_waits_for(make, memory):
     commands = make()
     commands.execute("s", count)
 
-    with ThreadPoolExecutor(1) as pool, cluster.storage_full():
+    with ThreadPoolExecutor(1) as pool, memory.storage_full():
         stuck = pool.submit(commands.execute, "s", count, timeout=WAIT_S)
         until(lambda: commands._executor.appending)
         assert commands.load("s", timeout=4 * WAIT_S).state == [Added(0)]
@@ -246,7 +246,7 @@ def test_a_load_does_not_wait_for_a_full_disk_and_a_command_says_what_it_waits_f
 
 
 @pytest.mark.parametrize(("command_id", "advice"), [("a", "with the same id"), (None, "has no id")])
-def test_an_unknown_outcome_advises_on_the_command(make, cluster, command_id, advice):
+def test_an_unknown_outcome_advises_on_the_command(make, memory, command_id, advice):
     commands, options = make(), {"id": command_id, "timeout": 0.5}
     calls = [
         partial(commands.execute, "s", count, **options),
@@ -254,7 +254,7 @@ def test_an_unknown_outcome_advises_on_the_command(make, cluster, command_id, ad
         partial(commands.execute_query, Match(types=["Rang"]), "{q}", count, prefix="{q}", **options),
     ]
 
-    with cluster.outcome_unknown(written=False), ThreadPoolExecutor(3) as pool:
+    with memory.outcome_unknown(written=False), ThreadPoolExecutor(3) as pool:
         errors = [future.exception() for future in list(map(pool.submit, calls))]
 
     assert [(type(each), advice in str(each), "objects" in str(each)) for each in errors] == [

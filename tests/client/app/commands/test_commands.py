@@ -90,13 +90,13 @@ def test_several_streams_are_seen_at_one_instant(store):
 
 
 @pytest.mark.slow
-def test_mutations_and_failed_commands_leave_the_cache_intact(cluster, commands):
+def test_mutations_and_failed_commands_leave_the_cache_intact(memory, commands):
     commands.execute("s", lambda state: state.append("changed") or [Added(1)]).state.clear()
     with pytest.raises(RefusedError):
         commands.execute("s", lambda state: refuse(state.clear()))
     with pytest.raises(UndecodableEvent):
         commands.execute("s", add(2, "unreadable"))
-    with cluster.storage_full(), pytest.raises(rewind.StorageFull):
+    with memory.storage_full(), pytest.raises(rewind.StorageFull):
         commands.execute("s", add(2), timeout=1)
 
     assert commands.execute("s", add(3)).state == [Added(1), Added(3)]
@@ -142,9 +142,9 @@ def test_a_repetition_returns_an_equal_outcome_from_any_cache(store, commands):
 
 
 @pytest.mark.parametrize("written", [False, True])
-def test_a_repetition_after_an_unknown_outcome_writes_once(cluster, commands, written):
+def test_a_repetition_after_an_unknown_outcome_writes_once(memory, commands, written):
     commands.execute("s", count)
-    with cluster.outcome_unknown(written=written), pytest.raises(rewind.OutcomeUnknown):
+    with memory.outcome_unknown(written=written), pytest.raises(rewind.OutcomeUnknown):
         commands.execute("s", count, id="a", timeout=0.5)
 
     assert commands.execute("s", count, id="a").state == commands.load("s").state == [Added(0), Added(1)]

@@ -403,8 +403,8 @@ def test_the_lag_ignores_the_clock_of_this_machine(store, make):
         assert make().lag() >= newest.time - oldest.time > timedelta(microseconds=1)
 
 
-def test_there_is_no_lag_without_the_cluster_or_the_database(cluster, make, tmp_path):
-    with cluster.unavailable(), pytest.raises(DeadlineExceeded):
+def test_there_is_no_lag_without_the_cluster_or_the_database(memory, make, tmp_path):
+    with memory.unavailable(), pytest.raises(DeadlineExceeded):
         make().lag(timeout=0.01)
     with pytest.raises(Unavailable, match="cannot be read"):
         make(begin=lambda: sqlite3.connect(tmp_path / "missing/view.db")).lag()

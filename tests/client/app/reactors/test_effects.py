@@ -47,10 +47,10 @@ def test_a_key_belongs_to_one_worker_and_event_and_outlives_a_reset_and_an_erasu
     assert len({key for *_, key in first + others + again}) == 5
 
 
-def test_the_key_of_an_effect_never_changes_and_differs_between_contexts(cluster):
+def test_the_key_of_an_effect_never_changes_and_differs_between_contexts(memory):
     cause, perform = rewind.Event("order-1", 2, "Placed", b"", 3, 4, 5, b"", None), Mock()
 
-    with rewind.connect(cluster.url) as store:
+    with rewind.connect(memory.url) as store:
         for each in store, store.with_context(store.create_context(f"t-{uuid4()}").name):
             run_blocking(actions.effect(Blocking(each), "mail", perform).run(None, cause))
 

@@ -336,12 +336,12 @@ def test_it_does_not_share_its_group_with_another_filter(store, running):
 
 
 @pytest.mark.slow
-def test_it_starts_during_an_outage_unless_it_would_miss_events(cluster, url, store):
+def test_it_starts_during_an_outage_unless_it_would_miss_events(memory, url, store):
     append(store, "source", 1)
     with rewind.connect(url, timeout=WAIT_S) as own:
         make = partial(Reactor, commands_on(own), "r", CODEC, copy, prefix="source")
         own.group_status = partial(own.group_status, timeout=0.2)
-        with cluster.unavailable():
+        with memory.unavailable():
             with pytest.raises(rewind.DeadlineExceeded):
                 make(after=rewind.NOW).__enter__()
             reactor = make(after=None).__enter__()

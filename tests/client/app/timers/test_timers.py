@@ -106,8 +106,8 @@ def test_keep_carries_only_the_pending_timers_over_a_truncation(store, put, make
 
 
 @pytest.mark.slow
-def test_a_foreign_or_lost_index_is_rebuilt(cluster, put, make, tmp_path):
-    with rewind.connect(cluster.url) as foreign:
+def test_a_foreign_or_lost_index_is_rebuilt(memory, put, make, tmp_path):
+    with rewind.connect(memory.url) as foreign:
         commands_on(foreign).execute("foreign", lambda _: [Timer("t", AT)])
         Timers(commands_on(foreign), {}, tmp_path / "timers.db", prefix="").pending()
     put("s", Timer("t", AT))

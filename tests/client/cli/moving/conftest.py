@@ -9,33 +9,26 @@ from real_nodes.keyed_cluster import command
 
 import rewind
 from rewind.cli.moving import move
-from rewind_node.testing import MemoryCluster
-
-
-@pytest.fixture(scope="module")
-def cluster():
-    with MemoryCluster(partitions=2) as cluster:
-        yield cluster
 
 
 @pytest.fixture
-def context(cluster):
-    with rewind.connect(cluster.url) as store:
+def context(memory):
+    with rewind.connect(memory.url) as store:
         return store.create_context(f"{uuid4().hex}.Kennel", ordered=True).name
 
 
 @pytest.fixture
-def store(cluster, context):
-    with rewind.connect(cluster.url, context=context) as store:
+def store(memory, context):
+    with rewind.connect(memory.url, context=context) as store:
         yield store
 
 
 @pytest.fixture
-def run(cluster, context):
+def run(memory, context):
     """Return a function that imports, requires an exit code, and returns all output."""
 
     def run(*words, code=0, into=context):
-        result = command("--servers", cluster.url, "--context", into, "import", *words)
+        result = command("--servers", memory.url, "--context", into, "import", *words)
         assert result.code == code, result
         assert ("verified" in result.out + result.err) == (code == 0)
         return result.err + result.out

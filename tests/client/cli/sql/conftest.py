@@ -1,4 +1,4 @@
-"""A real node in memory, and the `rewind` command on it."""
+"""A store and the `rewind` command, on a new node in memory for each test."""
 
 import json
 
@@ -6,25 +6,18 @@ import pytest
 
 import rewind
 from rewind.cli import program
-from rewind_node.testing import MemoryCluster
 
 
 @pytest.fixture
-def cluster():
-    with MemoryCluster(partitions=2) as cluster:
-        yield cluster
-
-
-@pytest.fixture
-def store(cluster):
-    with rewind.connect(cluster.url) as store:
+def store(fresh_memory):
+    with rewind.connect(fresh_memory.url) as store:
         yield store
 
 
 @pytest.fixture
-def run(cluster, capsys):
+def run(fresh_memory, capsys):
     """Return a function that runs the command, and returns its exit code, stdout and stderr."""
-    return lambda *words: (program.run(["--servers", cluster.url, *map(str, words)]), *capsys.readouterr())
+    return lambda *words: (program.run(["--servers", fresh_memory.url, *map(str, words)]), *capsys.readouterr())
 
 
 @pytest.fixture

@@ -37,7 +37,7 @@ $ rewind sql --prefix account- --csv "select stream, arg_max((data->>'balance'):
 ]
 
 
-def test_the_examples_give_the_answers_that_the_page_shows(cluster, run, tmp_path, monkeypatch):
+def test_the_examples_give_the_answers_that_the_page_shows(fresh_memory, run, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
     def output_of(command):
@@ -54,7 +54,7 @@ def test_the_examples_give_the_answers_that_the_page_shows(cluster, run, tmp_pat
     for text in [*map(block, ["sql-books", "sql-order", "sql-copy"]), *FURTHER_QUESTIONS]:
         command, answer = re.fullmatch(r'\$ (.*?".*?")\n(.*)', text, re.DOTALL).groups()
         assert [line.rstrip() for line in output_of(command).splitlines()] == answer.splitlines()
-    exec(block("sql-frames").replace("127.0.0.1:7070", cluster.url), {})  # noqa: S102 - the manual's example
+    exec(block("sql-frames").replace("127.0.0.1:7070", fresh_memory.url), {})  # noqa: S102 - the manual's example
     assert len(block_names("sql-")) == 6
 
 

@@ -134,7 +134,7 @@ def test_an_erasure_is_applied_although_a_deletion_after_the_cut_hides_it(store,
 
 
 @pytest.mark.slow
-def test_the_next_run_completes_an_export_that_was_killed_at_any_step(cluster, store, export, copy, next_day):
+def test_the_next_run_completes_an_export_that_was_killed_at_any_step(fresh_memory, store, export, copy, next_day):
     store.set_retention("default", max_events=1000)
     for step in count():
         store.append(f"old-{step}", [SECRET, PLAIN])
@@ -150,7 +150,7 @@ def test_the_next_run_completes_an_export_that_was_killed_at_any_step(cluster, s
             KILLED,
             str(step),
             "--servers",
-            cluster.url,
+            fresh_memory.url,
             "export",
             "--parquet",
             copy,

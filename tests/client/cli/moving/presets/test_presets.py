@@ -60,9 +60,9 @@ def kennel(module, **settings):
 
 
 @pytest.fixture
-def moved(cluster, context):
+def moved(memory, context):
     prefix = context.partition(".")[0]
-    with kennel("rewind.eventsourcing", REWIND_SERVERS=cluster.url, REWIND_CONTEXT_PREFIX=prefix) as application:
+    with kennel("rewind.eventsourcing", REWIND_SERVERS=memory.url, REWIND_CONTEXT_PREFIX=prefix) as application:
         yield application
 
 

@@ -173,7 +173,7 @@ def test_parquet(run, store, random, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pair", PAIRS, ids="+".join)
-def test_parquet_files_that_give_a_column_different_types(cluster, context, store, random, tmp_path, pair):
+def test_parquet_files_that_give_a_column_different_types(memory, context, store, random, tmp_path, pair):
     random.seed(f"{random.random()} {pair}")
     selected, wrap = random.choice(
         [
@@ -189,7 +189,7 @@ def test_parquet_files_that_give_a_column_different_types(cluster, context, stor
         for name, drawn in zip(pair, values, strict=True)
     ]
 
-    result = command("--servers", cluster.url, "--context", context, "import", *files)
+    result = command("--servers", memory.url, "--context", context, "import", *files)
 
     assert result.code == 0 or "column 'v' would be rounded or changed" in result.err
     assert data_of(store) == ([] if result.code else [meaning({"v": wrap(v)}) for drawn in values for v in drawn])
@@ -246,11 +246,11 @@ def test_postgresql(run, store, server, database, random, place):
 
 
 @pytest.mark.parametrize("digits", range(15, 20))
-def test_a_decimal_in_the_metadata(cluster, context, store, random, tmp_path, digits):
+def test_a_decimal_in_the_metadata(memory, context, store, random, tmp_path, digits):
     value = Decimal(f"{random.random() + 1:.{digits - 1}f}")  # A double is near it, but may have a shorter text.
     path = write_parquet(tmp_path / "a", [{"v": value}], {"v": "decimal(38,18)"}, "v, 1 as data")
 
-    result = command("--servers", cluster.url, "--context", context, "import", path)
+    result = command("--servers", memory.url, "--context", context, "import", path)
 
     assert result.code == 0 or (digits > 15 and "would lose digits" in result.err)
     assert [meaning(each.metadata["v"]) for each in store.read("a")] == [meaning(value)] * (not result.code)

@@ -332,8 +332,8 @@ def test_json_within_a_string_in_only_some_rows_is_refused_with_a_query_that_par
     assert [each.data.decode() for each in store.read("a")] == [exact] * 2
 
 
-def test_a_check_tells_a_good_rehearsal_from_a_bad_one(cluster, context, file):
-    words = "--servers", cluster.url, "--context", context, "--json", "import", "--check"
+def test_a_check_tells_a_good_rehearsal_from_a_bad_one(memory, context, file):
+    words = "--servers", memory.url, "--context", context, "--json", "import", "--check"
 
     good, bad = (command(*words, file(f"stream,type,time\na,T,{each}\n")) for each in ("2021-03-01", "yesterday"))
 
@@ -416,11 +416,11 @@ def test_nested_values_of_parquet_stay_exact(run, store, tmp_path):
     assert event.metadata == {"time": "2021-03-01T11:00:00Z"}
 
 
-def test_rewinds_own_parquet_copy_keeps_tags_and_erasures(run, cluster, store, tmp_path):
+def test_rewinds_own_parquet_copy_keeps_tags_and_erasures(run, memory, store, tmp_path):
     original = store.with_context("default")
     original.append("a", [NewEvent("T", data, tags=["t"]) for data in (b"{}", b'{ "a": 1 }', b"\xff")])
     original.erase("a", [1])
-    assert command("--servers", cluster.url, "export", "--parquet", tmp_path / "copy").code == 0
+    assert command("--servers", memory.url, "export", "--parquet", tmp_path / "copy").code == 0
 
     run(tmp_path / "copy")
 
@@ -501,12 +501,12 @@ def test_a_descriptor_that_shares_its_offset_loses_no_lines(file, monkeypatch):
         assert opened.tell() == 0
 
 
-def test_an_export_without_room_for_its_temporary_file_names_the_cause(cluster, context, store, monkeypatch):
+def test_an_export_without_room_for_its_temporary_file_names_the_cause(memory, context, store, monkeypatch):
     full = sqlite3.connect("")
     full.executescript("pragma page_size = 512; pragma max_page_count = 2")
     monkeypatch.setattr(sqlite3, "connect", lambda _: full)
     store.append("a" * 200, NewEvent("T", b""))
 
-    result = command("--servers", cluster.url, "--context", context, "export")
+    result = command("--servers", memory.url, "--context", context, "export")
 
     assert (result.code, "set TMPDIR" in result.err) == (1, True)

@@ -196,7 +196,7 @@ def test_no_error_shows_the_password(run, server, start):
     assert "hidden" not in run(start.format("hidden") + f"@/postgres?host={server.directory}", *QUERY, code=1)
 
 
-def test_an_existing_group_and_the_loss_of_order_are_named(run, cluster, store, source):
+def test_an_existing_group_and_the_loss_of_order_are_named(run, memory, store, source):
     unordered = store.with_context("default")
     with unordered.group("mailer"):
         until(unordered.groups, "the group exists")
@@ -206,7 +206,7 @@ def test_an_existing_group_and_the_loss_of_order_are_named(run, cluster, store, 
     assert "group 'mailer' takes imported events for new ones" in output
     assert "order across streams is not kept" in output
     reset = ("group", "reset", "mailer", "--to", re.search(r"checkpoint:? (\S+)", output)[1])
-    assert command("--servers", cluster.url, *reset).code == 0
+    assert command("--servers", memory.url, *reset).code == 0
     unordered.append("s1", NewEvent("New", b""))
     with unordered.group("mailer") as group:
         assert next(iter(group)).event.type == "New"

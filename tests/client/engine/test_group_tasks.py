@@ -134,7 +134,6 @@ def test_a_member_whose_loop_has_ended_leaves(server: Any) -> None:
 
     store, group = asyncio.run(run())  # held, and not closed
 
-    # This wait blocks the loop on purpose.
     until(lambda: not any(each.owner for each in server.cluster.groups.by_place.values()), poll_s=0.001)
     assert group.name == "mailer"
     asyncio.run(store.close())

@@ -22,6 +22,7 @@ from rewind_node.tools.local.local_cluster import LocalCluster, fetch
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts")]
 
+SUPPORT = Path(__file__).parents[2] / "support"
 WAIT_MAX_S = 30.0
 RATE = "100mbit"
 EVENTS = [NewEvent("Scanned", bytes(1_000_000))] * 7  # 1.8 s for its three transfers at that rate
@@ -66,7 +67,12 @@ class Sockets:
 
     def until(self, condition: Callable[[], bool], dialled: frozenset[str] = frozenset()) -> None:
         """Run them until a condition holds."""
-        until(condition, lambda: f"more is reported than {self.up, self.heard}", meanwhile=lambda: self._turn(dialled))
+        until(
+            condition,
+            lambda: f"more is reported than {self.up, self.heard}",
+            limit_s=WAIT_MAX_S,
+            meanwhile=lambda: self._turn(dialled),
+        )
 
     def _turn(self, dialled: frozenset[str]) -> None:
         self.transport.dial(set(dialled))
@@ -128,8 +134,9 @@ def named(directory: Path) -> str:
 )
 def test_a_node_copes_with(part: Callable[[Path], str], outcome: str, tmp_path: Path) -> None:
     command = ["unshare", "--net", "--mount", sys.executable, __file__, part.__name__, str(tmp_path)]
+    environment = os.environ | {"PYTHONPATH": str(SUPPORT)}
 
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100, check=False)
 
     assert (done.returncode, done.stdout) == (0, f"{outcome}\n"), done.stderr
 

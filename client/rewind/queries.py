@@ -41,7 +41,8 @@ class Condition:
 
     `after` is a checkpoint, a position in an ordered context, or None if there must be no such event at all. Every
     stream of the append must begin with `prefix`. Unless the context is ordered, `prefix` must contain a partition key.
-    After a read, use the `condition` of its iterator, which cannot differ from what was read.
+    After a read, use the `condition` of its iterator, because nothing detects that a hand-made one differs from what
+    you read.
 
     `after` means "I have seen everything up to here", so earlier matches never fail the append. After a read with
     `reverse=True` and a `limit`, `after` is the newest position. That suits finding the next invoice number, but

@@ -393,11 +393,12 @@ class Store:
 
         Data with over 32,768 values or 500 levels is refused too, so use `erase` for it. A tag is erased only if you
         name it. The remaining values keep their spelling, and no call can give a field another value. If you erase the
-        tombstone itself, rebuild the projections that were behind.
+        tombstone itself, rebuild the projections that were behind, because they cannot learn which fields are gone.
 
         **Retries.** The events keep their IDs, so a repeated command with an `id`, or append with `expected`, gets its
         first result. With `idempotent=True` or a condition, a repetition may be refused. A repeated import reports a
-        conflict. But if you erase `$id`, or a condition's tag, a repetition may store the data again.
+        conflict, and does not bring the fields back. But if you erase `$id`, or a condition's tag, a repetition may
+        store the data again.
 
         >>> placed = store.append("order-70", NewEvent("Placed", b'{"name":"Ada","cents":990}'))
         >>> result = store.erase_fields("order-70", [1], ["name", "phone"])
@@ -431,9 +432,10 @@ class Store:
         of the others. A new reader starts at the oldest event that is not due to expire.
 
         **Clock jumps.** If the clocks jump forward by over a minute, `max_age` ignores the jump for an hour, even
-        across restarts, and the status reports it, so that you can correct the time. Nodes also wait after downtime of
-        the whole cluster, but report only downtime of over an hour. A node with an empty or restored data directory
-        trusts its clock at once, and the other nodes stop waiting if their clocks agree with it.
+        across restarts, and the status reports it, so that you can correct the time. Nodes cannot tell downtime of the
+        whole cluster from a jump, so they wait then too, but report only downtime of over an hour. A node with an empty
+        or restored data directory has no earlier time to compare with, so it trusts its clock at once, and the other
+        nodes stop waiting if their clocks agree with it.
 
         >>> from datetime import timedelta
         >>> context = store.create_context("clicks")
@@ -465,8 +467,8 @@ class Store:
         change. `before`: only versions below it. To page backwards, give the last version of the previous page.
 
         The iterator raises `DeadlineExceeded` and `ProtocolError`, and resumes if it is called again. Its `token`
-        covers what it has read. It raises `EventsDeleted` at an event that was deleted or has expired; `after=None`
-        reads the events that are left.
+        covers what it has read. It raises `EventsDeleted` at an event that was deleted or has expired, so that nobody
+        mistakes the rest for the whole history; `after=None` reads the events that are left.
 
         With "any", a replica that is rarely read can be a fifth of a second behind. "leader" suits a read before an
         append with `expected` or a condition, which is refused if you have missed an event. Nothing checks a decision
@@ -537,8 +539,9 @@ class Store:
         partition's events come between those of one append.
 
         An ordered read ends at a *cut*: a timestamp at or below which the partitions agree to stamp no further event.
-        So it has all that was acknowledged before the call, and no later read finds an earlier event. In a partitioned
-        context it refuses `consistency="any"`, and with "leader" it is linearizable all the same, and no faster.
+        So it has all that was acknowledged before the call, and no later read finds an earlier event, which a partition
+        whose clock is behind could otherwise stamp. In a partitioned context it refuses `consistency="any"`, and with
+        "leader" it is linearizable all the same, and no faster.
 
         **Bounds.** `until` includes the whole microsecond of a `datetime`. The call waits for a time up to a second
         ahead of the cluster, and raises `InvalidArgument` for a later one, or for a Unix time. `after` cannot be `NOW`.

@@ -2,7 +2,8 @@
 
 A page is written in pieces, each when the connection has taken the one before. An event may be erased while its page
 waits for a slow caller. So once a page is older than `Limits.copy_age_s`, the events of each piece are first read
-again. If one is gone, the connection is reset, because half a page cannot be taken back.
+again. If one is gone or cannot be read, the connection is reset, because half a page cannot be taken back. The caller
+then repeats its request, or resumes.
 
 Each page is a new read, which fetches somewhat more than it sends. Keeping the rest would save a sixth of the CPU time,
 but the next page could then show an event that was erased before it was requested.

@@ -5,6 +5,8 @@ Only a failure that the event itself has caused counts as an attempt, because ot
 no attempt is counted. So a waiting event takes no thread, the group's status shows it, and push keeps no copy of it.
 
 - In an outage, an event is sent again within a second, or up to a minute if thousands wait. After 10 s, stderr says so.
+- While the service does not listen, push leaves the group after 10 s, so that other instances get its events.
+- HTTP/1.1 cannot tell a late second answer from that of the next event, so push could acknowledge a failed event.
 - Only one of several overlapping timeouts counts as an attempt, because the whole service may hang.
 - After a crash, an event is sent alone, which pauses the others for two seconds at most. If other requests break off
   with it once more, its next try pauses them until it has ended.

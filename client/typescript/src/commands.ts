@@ -17,7 +17,10 @@ export interface Command<State, E extends AnyEvent = AnyEvent, Erased extends bo
   initial: () => State;
   /** Returns the state after an event. */
   evolve: (state: State, event: FoldedEvent<E, Erased>) => State;
-  /** Returns the events to append, or refuses by throwing. It may run again, and must not change the state. */
+  /**
+   * Returns the events to append, or refuses by throwing. It may run again. It must not change the state, because
+   * `handle` applies the new events to that state afterwards.
+   */
   decide: (state: State) => readonly NewEvent<E>[] | Promise<readonly NewEvent<E>[]>;
   /** The types that `evolve` knows. Any other in the stream or in the decision is an error, and is never folded. */
   types?: readonly E["type"][] | undefined;

@@ -86,11 +86,12 @@ class Tombstone:
     def covers(self, version: int, field: str | None = None) -> bool:
         """Return whether it has erased or deleted anything of this version of its stream, or of that event's `field`.
 
-        Name the field as its class does. Where a function or a validator may have read an erased key, the fields of
-        the classes that it gives are covered, except those of other owners.
+        Name the field as its class does. Where a function or a validator may have read an erased key, the codec cannot
+        know where its value went. Then the fields of the classes that it gives are covered, except those of other
+        owners.
 
         So annotate what your functions in `old` and `repair` return, and ask only about personal fields. If an event
-        has several owners, give the reader's codec `personal` too.
+        has several owners, give the reader's codec `personal` too, so that it can tell them apart.
         """
         return version in self._versions and (field is None or not self.fields or self._may_change(self.fields, field))
 
@@ -111,11 +112,13 @@ class Codec(Generic[E]):
     **Fields** of a dataclass or struct can hold None, `bool`, `int`, `float`, `str`, `bytes`, `Decimal`, `UUID`, enums,
     `datetime`, `date`, `time` and `timedelta`, and lists, tuples, sets, dicts, dataclasses and structs of these. For
     anything else, such as an IP address, use a pydantic model. If a field's union has several dataclasses, or members
-    with equal fields, make them structs with a `tag`, or models with a `Literal` field.
+    with equal fields, make them structs with a `tag`, or models with a `Literal` field, so that the codec can tell them
+    apart.
 
     **ID types**, your subclasses of `str`, `int` and `UUID`, are stored as their plain values. They are read by calling
     the class, so its constructor runs like a validator. `OrderId | None` works, but `OrderId | int` does not, and
-    `msgspec.Meta` cannot constrain an ID type. In a pydantic model, the type needs `__get_pydantic_core_schema__`.
+    `msgspec.Meta` cannot constrain an ID type: declare the plain type, or check the value in the command. In a pydantic
+    model, the type needs `__get_pydantic_core_schema__`.
 
     **Tags** are made of texts, integers, UUIDs, enums or dates. They are compared as text, so convert a `datetime` to
     UTC.
@@ -128,7 +131,8 @@ class Codec(Generic[E]):
     **`omit_unset`** suits events that change only some fields, as a PATCH request does, and applies to all models of
     the codec. Dataclasses and structs can use `msgspec.UNSET` instead. SQL and other languages do not see an omitted
     field, and if you change its default, old events get the new default. A field is still stored if it was changed in
-    place, or if its default varies. Pass a union's discriminator explicitly, or the event is refused.
+    place, or if its default varies. Pass a union's discriminator explicitly, or it is omitted too, and the event is
+    refused.
     """
 
     types: tuple[str, ...]
@@ -335,11 +339,12 @@ class Codec(Generic[E]):
         An unread key belongs to a field that was renamed or removed. To find one, the check removes and changes each
         key, so validators get other data than is stored. It runs neither `evolve` nor handlers, and has these limits:
 
-        - It misses a renamed field of a model with `extra="allow"`, and a changed order in an `array_like` struct.
+        - It misses a renamed field of a model with `extra="allow"`, which reads every key, and a changed order in an
+          `array_like` struct, which has no keys.
         - Of a type's events with the same keys, it searches only the first for unread keys. If your code reads a key
           only for certain values, give that key in `ignore`.
-        - It prints `*` for a dictionary's keys. If the dictionary has since become a class, it prints the keys, which
-          may be personal.
+        - It prints `*` for a dictionary's keys, which are data. If the dictionary has since become a class, it prints
+          the keys, which may be personal.
         - For a function in `old`, it reports only the top-level keys. Of one object it examines 1,000 keys.
         """
         if isinstance(ignore, str) or not all(hasattr(each, "__iter__") for each in (events, ignore)):

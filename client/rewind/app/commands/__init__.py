@@ -103,18 +103,19 @@ class Commands(Generic[S, E]):
         """Append the events and timers that `decide(state)` returns. It refuses by raising, and may run repeatedly.
 
         `expected`: the version that the caller has seen, as in a form or an ETag; leave it out to accept any.
-        `id`: a repetition with it returns the first outcome, in any process, while one of its events keeps its ID.
-        `metadata`: that of each event. `timeout`: the seconds for the whole call, in which conflicts are retried.
+        `id`: a repetition with it returns the first outcome, in any process, while one of its events keeps its ID. A
+        refusal or an empty decision stores no ID. `metadata`: that of each event. `timeout`: the seconds for the whole
+        call, in which conflicts are retried.
 
         Raises `WrongExpectedVersion` if more than timers has changed since `expected`, `Unavailable` at the deadline,
         `UndecodableEvent`, `EventsDeleted`, and the errors of a store's `read` and `append`. After `OutcomeUnknown`,
         repeat the call with the same `id`. Without one, a repetition may write the events twice.
 
         **With `expected`**, a changed stream raises before `decide` is called, and nothing is retried. The `id` is
-        looked up first, so a repeated request has no conflict with itself. Erasures and deletions count as changes, but
-        a form that edits only timers is unguarded. Take the version from an outcome, from `load`, or from a projection
-        that stores the version of every event and skips no type. Otherwise a stream that ends with a skipped event
-        conflicts forever.
+        looked up first, so a repeated request has no conflict with itself. Erasures and deletions count as changes.
+        Timers do not, because no projection sees them, so a form that edits only timers is unguarded. Take the version
+        from an outcome, from `load`, or from a projection that stores the version of every event and skips no type.
+        Otherwise a stream that ends with a skipped event conflicts forever.
 
         **The timeout** includes the wait for this process's earlier commands on the stream. It can be about a second
         late, and never interrupts your functions. If it ends during a fold, a retry continues from the cached partial
@@ -123,7 +124,8 @@ class Commands(Generic[S, E]):
         **Costs.** If the stream was used within the last second, a command costs one append. Otherwise, and with
         `expected`, it first reads the new events with `consistency="leader"`. A decision without events is confirmed by
         a linearizable read, so results, refusals and no-ops are all linearizable. Between processes, the winner of a
-        conflict goes on from its cache, while the loser must read and decide again.
+        conflict goes on from its cache, while the loser must read and decide again. So a busy writer must pause for
+        longer than another command takes.
         """
         command = self._executor.execute([stream], on_state(decide), id, metadata, timeout, expected=expected)
         return run_blocking(_with_advice(command, id))[0]
@@ -174,7 +176,8 @@ class Commands(Generic[S, E]):
         """Erase the `personal` fields of the persons with these tags permanently, and return each stream's result.
 
         It reads the history once, in the streams that begin with `prefix`, except those in `skip`. The result has only
-        the streams that had such fields. `dry_run`: check and count, but write nothing.
+        the streams that had such fields. `dry_run`: check and count, but write nothing. A misspelt key of the metadata
+        or of a stored name may raise no error, and is then missing from the result.
 
         Before it writes, it raises `InvalidArgument` if a field may belong to another person or its path leads nowhere,
         and `UndecodableEvent` if an event cannot be read, with or without its fields, or would still be read with one
@@ -184,12 +187,14 @@ class Commands(Generic[S, E]):
         `docs/develop/forgetting.md` has the steps, and lists the events that the call cannot find.
 
         **Fields.** Name them by their attributes; the codec finds their aliases. Two fields of one event can have
-        different owners. A path does not reach each value of a dictionary, so name the key, as in
-        `contacts.home.email`, or the whole field.
+        different owners. A command puts its metadata on all its events, so declare personal metadata for every class. A
+        path does not reach each value of a dictionary, so name the key, as in `contacts.home.email`, or the whole
+        field.
 
         **Converted keys.** If a validator or `repair` moves a key into a personal field, list that key under the stored
         name. Such a key also counts as the attribute of that name, so if a function in `old` fills that attribute with
-        something else, give its class an entry, which may be `{}`. One event can lose at most 64 keys and tags.
+        something else, give its class an entry, which may be `{}`. If an old key was also a tag, list the tag too,
+        because the codec may be unable to derive it. One event can lose at most 64 keys and tags.
 
         **Owners.** An event belongs to the person in its owner's field, which may hold a collection of IDs. If the
         codec skips an event, its JSON decides, or else its tags. If the class lacks the owner, the stream's earlier and

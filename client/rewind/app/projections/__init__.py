@@ -48,8 +48,8 @@ class Projection(InThread, Generic[T, E]):
 
     **The checkpoint** is a row of `rewind_checkpoints`. PostgreSQL uses the first such table in the `search_path`, so
     give projections in different schemas different names. A lost checkpoint usually causes an error or a warning, but
-    if only one row is missing, a starting process applies all events again, and logs that at INFO. If the whole table
-    was lost, rebuild all projections in that database.
+    if only one row is missing, a starting process takes the projection for a new one, applies all events again, and
+    logs that at INFO. If the whole table was lost, rebuild all projections in that database.
 
     Processes take turns with a lock on the checkpoint, so one that stands still in its transaction holds up the others.
     After ten seconds all say so in `error`, and the others log it and keep trying. On PostgreSQL, set

@@ -183,10 +183,10 @@ def restore(**flags: Any) -> None:
     With more seeds than replicas, each restores only its share. It needs that disk space, and 200 MB of memory plus 3
     bytes for each append. With --split, --only and --json use the new numbers of the partitions.
 
-    JSON keys: source_cluster, until, partitions, restored, events, bytes, seconds, undone (users, tokens, deletions).
-    If there are any: contexts_with_retention, separated_appends (count, and the newest one's time and names), and up to
-    200,000 undone_deletions (time, context, stream, versions, fields, and kind: delete_context, delete, truncate, erase
-    or erase_fields).
+    JSON keys: source_cluster, until, partitions, restored, events, bytes, seconds, undone (users, tokens, the number of
+    deletions). If there are any: contexts_with_retention, separated_appends (count, and the newest one's time and two
+    names), and up to 200,000 undone_deletions (time, context, stream, ranges of versions, fields, and kind:
+    delete_context, delete, truncate, erase or erase_fields).
     """
     from rewind_node.base import logs  # noqa: PLC0415
     from rewind_node.tools.options import resolve_offline  # noqa: PLC0415 - see the module's docstring
@@ -314,8 +314,8 @@ def dump(data_dir: Path, text: str | None, *, events: bool) -> int:
     Exits with 7 if it finds corruption, and with 1 if --search finds its text.
 
     The dump changes nothing, and continues past corruption. A line's `kind` is state for a replica, entry for a log
-    entry, or damage for a problem. --events adds each event's type, data_base64 and metadata_base64 (msgpack), even for
-    deleted data that is not compacted yet.
+    entry, or damage for a problem. --events adds each event's type, data_base64 and metadata_base64 (a msgpack map, or
+    empty), even for deleted data that is not compacted yet.
 
     --search verifies nothing, and reads all files in shard-0 and shard-0.*, or exits with 7 if it cannot. It can miss a
     deleted row that is partly overwritten, and a row that a running node moves meanwhile.

@@ -1,8 +1,9 @@
 """Purging: replacing all chains with a new one, and checking that no deleted data is left in the repository.
 
-A *chain* is a full backup with its increments. It is *clean* if it began after the deleted data was gone from the
-nodes, which its headers record. The check does not trust the run before it. It lists the whole repository, and counts
-every other stored byte as *remains*. Nothing outside the cluster's own folder is ever deleted.
+A *chain* is a full backup with its increments. It gets deletions as records, which hide data from a restore but remove
+no bytes. A chain is *clean* if it began after the deleted data was gone from the nodes, which its headers record. The
+check does not trust the run before it. It lists the whole repository, and counts every other stored byte as *remains*.
+Nothing outside the cluster's own folder is ever deleted.
 
 `rewind backup purge` needs the same credentials and key as `run`. `run --full --keep 0s`, without `--every`, does the
 same but does not wait for the nodes, and only warns about files that show no relation to this cluster.

@@ -165,8 +165,8 @@ def run(
     The recovery point holds everything that was acknowledged before the run began. An interrupted run is harmless, and
     the next run without --full resumes an interrupted full backup.
 
-    A run reads from followers where possible, and touches only its own cluster's folder. A recovery point has no event
-    without its causes.
+    A run reads from followers where possible. It touches only its own cluster's folder, so an emptied, restored or
+    recovered cluster never prunes its predecessor's backup. A recovery point has no event without its causes.
 
     Chains: Damage or a new key starts a new chain. If a full backup does not fit, each run tries it again, warns, and
     continues the previous chain; raise --full-every to avoid that load. To remove deleted data, use
@@ -176,11 +176,12 @@ def run(
     chains use the key file's first secret. --every rereads that file for each run, but needs a restart for new
     credentials.
 
-    Size: Each recovery point is a file. Stay under 300,000, which is a run every 10 seconds for 28 days. If short-lived
-    programs write, a deletion or expiry can add 170 KB for each partition to an increment, because it logs the last
-    4,096 sessions. Programs that keep one store open avoid this.
+    Size: Each recovery point is a file, and listings take memory. Stay under 300,000, which is a run every 10 seconds
+    for 28 days. If short-lived programs write, a deletion or expiry can add 170 KB for each partition to an increment,
+    because it logs the last 4,096 sessions. Programs that keep one store open avoid this.
 
-    JSON keys, also of `purge`: cluster_id, chain, until, full, events, bytes, stored_bytes, pruned, seconds.
+    JSON keys, also of `purge`: cluster_id, chain, until, full, the copied events, bytes and stored_bytes, the pruned
+    chains, seconds.
     """
     keys = _keys_for_writing(options, key_file, no_encryption=no_encryption)
     with nullcontext() if every_us is None else as_service(), _opened(url) as repository:
@@ -237,8 +238,9 @@ def purge(
 def list_chains(options: Options, url: str) -> None:
     """List the chains in a repository, and the command that restores each cluster. Needs no node and no key.
 
-    JSON keys: cluster_id, source_cluster, chain, partitions, since (null from the cluster's beginning), until (null
-    during a full backup), events, files, stored_bytes, key_id, ok, gone_before.
+    JSON keys: cluster_id, source_cluster, chain, partitions, since (the latest compaction of entries that no run had
+    copied; null from the cluster's beginning), until (null during a full backup), events, files, stored_bytes, key_id,
+    ok, gone_before.
     """
     with _opened(url, may_write=False) as repository:
         from rewind.cli import backup_work  # noqa: PLC0415 - it needs the extra

@@ -23,12 +23,14 @@ def limit(options: Options, name: str, max_bytes: str | None, rate: str | None) 
 
     Limits also survive a restore, a split and a recovery. Up to 1,000 names can have them, and a change takes effect
     within a second. The error of a refused append has the `context` and the `limit`: max_bytes or rate. No limit stops
-    marks, the records of groups, or an append that is resent after a lost connection.
+    marks, the records of groups, or an append that is resent after a lost connection, because its client must learn the
+    outcome.
 
-    For the rate, each event counts 1 KiB more than its size, and an idle context may write one second's worth at once.
-    No append is too large: at 1MB, one of 3 MB is accepted, and the next waits for two or three seconds, or until the
-    rate changes or the node restarts. Small appends that are submitted together count as one, up to 64 KiB or 1,024 of
-    them. An append that is still queued in the client at its deadline fails with Unavailable.
+    For the rate, each event counts 1 KiB more than its size, because small events take time too. An idle context may
+    write one second's worth at once. No append is too large: at 1MB, one of 3 MB is accepted, and the next waits for
+    two or three seconds, or until the rate changes or the node restarts. Small appends that are submitted together
+    count as one, up to 64 KiB or 1,024 of them. An append that is still queued in the client at its deadline, behind
+    appends with longer timeouts, fails with Unavailable.
     """
     texts = {key: text for key, text in (("max_bytes", max_bytes), ("rate", rate)) if text is not None}
     try:

@@ -1,7 +1,9 @@
 """The check of `rewind status --without`: whether a cluster can do without the data of some nodes.
 
-It reads only the status document, and what that does not show counts against it. An acknowledged event is on a majority
-of a partition's voters, so any other majority has it too, and can go on alone.
+`all is well` cannot tell: a single node reports it, and a cluster with a broken node does not.
+
+The check reads only the status document, and what that does not show counts against it. An acknowledged event is on a
+majority of a partition's voters, so any other majority has it too, and can go on alone.
 
 The check fails if a partition has no leader, is changing its voters, or will lack a majority on other nodes after a
 move. It also fails if a named or running node has stopped replicas; for a node that is down, its last report to a

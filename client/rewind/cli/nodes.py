@@ -30,7 +30,7 @@ def node() -> None:
     the new node is removed instead.
 
     With --json, a command that moves data prints operation and its arguments, dry_run, lines (of text), moves (of
-    replicas), leaders, waits (why partitions cannot move) and map_index (the metadata's version).
+    replicas), the new leaders, waits (why partitions cannot move) and map_index (the metadata's version).
     """
 
 

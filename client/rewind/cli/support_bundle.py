@@ -65,7 +65,9 @@ def support_bundle(options: Options, file: str) -> int:
     file is written with the rest, and the exit code is 1. With - as FILE, the archive goes to standard output.
 
     In a secure cluster, the command needs an administrator's credentials. It asks the HTTP port of a silent node for
-    the metrics, without a token. Begin with summary.json in the archive; nodes/ has each status.json and metrics.txt.
+    the metrics, without a token. Begin with summary.json in the archive, which has the time, versions, settings,
+    attention lines and gaps. nodes/ has each node's own view in status.json, with its recent changes in `history`, and
+    its metrics.txt.
 
     JSON keys: file, answered (the nodes that gave their status), missing (a line for each gap).
     """

@@ -38,7 +38,8 @@ def usage(options: Options, name: str | None) -> int:
 
     JSON keys: name, max_bytes and rate (null for none), bytes, bytes_complete, missing_partitions,
     uncounted_partitions, appends, appended_bytes, reads, read_bytes, subscriptions, held_seconds, refusals (max_bytes,
-    rate), counters_complete.
+    rate), counters_complete. Missing or uncounted partitions make bytes a lower bound, and bytes_complete false. The
+    counters are lower bounds unless counters_complete is true.
     """
     if name is not None:
         arguments.check_context(name)

@@ -5,7 +5,8 @@ every user's file must know the new secret before that. The old one is dropped o
 
 The operator's steps, which `rewind_node.keys.key_file` implements where they change the file, are: add a second secret;
 *renew* the users' files; *swap* the secrets, so that the new one is first; *restart* each node; *drop* the old secret.
-After each change, the key file is copied to all nodes. Its `revision` increases with each change.
+After each change, the key file is copied to all nodes. Its `revision` increases with each change. Users' files are
+renewed twice: first to learn the new key, and at the end to stop trusting the old one.
 
 A node's report names its secrets by their public keys: `listening` is the one that it was started with, and `in_file`
 are those now in its key file. `locked` means that its client port is encrypted.

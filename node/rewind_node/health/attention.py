@@ -18,15 +18,19 @@ it has answered its leader within an election timeout, has all that was committe
 8 MiB behind. If a leader can commit nothing for four seconds, the replicas that lack its next entry are not in sync.
 
 Keys, clocks, backups and a failure domain with a majority can need attention too. Such a domain is only a note if the
-placement is pinned or cannot be better. `work` lines never count, and these are only notes:
+placement is pinned or cannot be better. `work` lines never count, because a rebalance puts no data at risk. These are
+only notes:
 
-- A node *waits much for its disk* if its waits for reads added up to 30 s in the last minute.
+- A node *waits much for its disk* if its waits for reads added up to 30 s in the last minute. Replays, backups,
+  rebalances and defragmentations can cause that, because they read the whole store.
 - A disk is *much slower* if for about ten seconds its commits took at least 50 ms, and five times as long as those of
   most nodes. The node then also sends subscribers and backups elsewhere, but not reads with `consistency="any"`. There
   is no note if most disks are slow, if a hot partition is the cause, if partitions have one replica, or if too few
   nodes are upgraded.
 - A link is *much slower* if for about ten seconds its round trips to most nodes took 50 ms longer than their shortest,
-  and most others had under half that delay. An idle cluster may need 250 ms. Subscribers leave the replicas that lag.
+  and most others had under half that delay. An idle cluster may need 250 ms. Nodes learn the shortest while they run,
+  so a link that was slow when its node joined, or when the others last started, only counts as distant. Subscribers
+  leave the replicas that lag.
 
 A much slower node gives up even the leaderships that were placed by hand. Its note ends after about ten normal seconds,
 and the leaderships return a minute later.

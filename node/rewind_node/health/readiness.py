@@ -13,9 +13,9 @@ removed. The minute counts from when it was last ready, so a crash loop does not
 forgets the loss.
 
 A node is also unready while it is outdated, shutting down, or out of disk space or file descriptors, and, among three
-or more, while it cannot reach a majority. After a start, it waits for a leader in each of its partitions. A replica
-that is arriving in a rebalance does not count, but one that is leaving counts while it votes. If a partition loses its
-majority because nodes hang, the remaining nodes can be unready for two seconds.
+or more, while it cannot reach a majority, which may be continuing without it. After a start, it waits for a leader in
+each of its partitions. A replica that is arriving in a rebalance does not count, but one that is leaving counts while
+it votes. If a partition loses its majority because nodes hang, the remaining nodes can be unready for two seconds.
 """
 
 from rewind_cluster.control_records import NodeState

@@ -207,7 +207,10 @@ class _WorkDescriber:
             self._work.lines.append(f"{partition_list(partitions)} {text if len(partitions) == 1 else _plural(text)}")
 
     def _describe_network(self) -> None:
-        """Describe network partitions, which block moves that would leave voters unable to elect a leader."""
+        """Describe network partitions, which block moves that would leave voters unable to elect a leader.
+
+        If the line stays, the operator must let the named nodes reach each other's peer address.
+        """
         known = [pair for pair in self._layout.situation.broken_links if set(pair) <= self._names.keys()]
         if pairs := sorted(listed(sorted(self._names[node] for node in pair)) for pair in known):
             self._work.lines.append(f"that may wait for the network: no connection between {', or '.join(pairs)}")

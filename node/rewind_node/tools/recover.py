@@ -3,7 +3,11 @@
 With `--cluster` it *prepares* a stopped node's directory: it marks the logs there as those from which a new cluster is
 to be bootstrapped (see `preparation`). Without `--cluster` it only describes the directory. A *survivor* is a node of
 the old cluster that `--lost` does not name. The entries of a log that *count* are those that the new cluster may
-inherit: in a damaged log, none behind the damage.
+inherit: in a damaged log, none behind the damage. Such a log is no voter's intact log.
+
+The new cluster gets a new ID, so that nobody mistakes it for the old one, and running clients are refused because they
+may have seen lost events. A copy of a directory from after its prepared node has started would not be recognized as a
+copy, so it must never be put back.
 """
 
 import json

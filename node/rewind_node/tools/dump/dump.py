@@ -4,14 +4,15 @@
     {"partition", "kind": "entry", "index", "term", "context", "digest", "appends": [{"stream", "version", "ids"}]}
     {"partition", "kind": "damage", "table", "where", "error"}
 
-`version` is that of the append's first event, `context` is the context's number, and `digest` is the header's, in hex.
-The dump changes nothing, refuses a directory in use, and continues past corruption, which it reports in a `damage` line
-with the location. It verifies every checksum, that the log lacks no index, that terms never decrease, and that each
-entry names the digest of the previous one.
+A replica's `term` and `vote` are Raft's, `applied` is its applied index, and `last` its last log index. `where` is a
+log index or a key in hex, if known. `version` is that of the append's first event, `context` is the context's number,
+and `digest` is the header's, in hex. The dump changes nothing, refuses a directory in use, and continues past
+corruption, which it reports in a `damage` line with the location. It verifies every checksum, that the log lacks no
+index, that terms never decrease, and that each entry names the digest of the previous one.
 
 The line of an entry that sets tracking marks also has `marks`: their new values, by name. A compacted entry's line
 has `horizon`, and `first`, the first index that it covers. Its appends have their first event's `position`.
-On request, each append also has its `events`.
+On request, each append also has its `events`. To see only the problems, use `grep '"kind": "damage"'`.
 
 LMDB runs in a subprocess, because a corrupt page can crash it. The last line reports such a crash, with `partition`,
 `table` and `where` null, because the page's owner is unknown.

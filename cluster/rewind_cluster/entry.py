@@ -30,9 +30,10 @@ covers (8 bytes), its horizon (8), and the digest of the original entry (16), wh
 
 `restore --split` divides a partition into several *children*. A *split* entry is one child's version of an entry. It
 has only that child's events, but keeps the original's positions, event count and timestamp, so the positions of the
-other children's events are *holes*. Its records number the remaining events consecutively. A trailer at the end of the
-body maps them back: each event's offset in the original entry (4 bytes each), the number of events (4), the digest of
-the original entry (16), and the CRC-32 of all that (4). A split entry needs no snapshot, so its horizon is 0.
+other children's events are *holes*. Its records number the remaining events consecutively, so that the stream index and
+the native reader work on them unchanged. A trailer at the end of the body maps them back: each event's offset in the
+original entry (4 bytes each), the number of events (4), the digest of the original entry (16), and the CRC-32 of all
+that (4). A split entry needs no snapshot, so its horizon is 0.
 
 The digests detect corruption by disks, memory and networks, at the speed of a memory copy. They do not protect against
 deliberate forgery: anyone who can write to a log is trusted.

@@ -429,7 +429,7 @@ class Raft(Elector):
 
     def _step_down_after_removal(self, leadership: Leadership) -> None:
         """Step down and transfer leadership after committing our own demotion (Ongaro's thesis, section 4.2.2)."""
-        leadership.messages(self.commit, self._now_us, is_last=True)
+        leadership.messages(self.commit, self._now_us, is_last=True)  # This broadcasts our last commit index.
         transfer_target = leadership.transfer_target()
         if transfer_target != NOBODY:
             self._outbox.send_late(transfer_target, TimeoutNow(self.term))

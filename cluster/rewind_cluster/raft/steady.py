@@ -12,8 +12,10 @@ they repeat these rules of the general code:
 The driver may use them only while all outputs of `take` are durable.
 
 A follower's forms need a message of its known leader in the current term. `step_append` also needs ordinary entries
-that follow a last entry of that term, and room on the disk. `step_leader` needs a committed membership in which the
-leader votes. `take_steady` needs several voters, no transfer, and the same term and membership as at the last `take`.
+that follow a last entry of that term, and room on the disk. `step_heartbeat` needs a commit index within the log. So
+neither changes the term, searches for a conflict, truncates or finds lost entries. `step_leader` needs a committed
+membership in which the leader votes. `take_steady` needs several voters, no transfer, and the same term and membership
+as at the last `take`.
 """
 
 from typing import TypeAlias

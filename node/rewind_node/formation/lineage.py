@@ -5,7 +5,7 @@ A seed is *prepared* after `rewind-node recover` or `restore`. It then describes
 Each partition continues from its *best log*: the one with the highest last term and then index, as in a Raft election,
 among those that contain every entry that any seed has applied. A majority of the old voters has every committed entry
 in its best log, so nothing is lost where a majority survives. Only holders of the best log vote at first, so shorter
-logs cannot outvote it.
+logs cannot outvote it. Holders of other logs are learners, so that nothing is copied twice.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,8 +1,9 @@
 """A leader's response to a follower that has more entries of the leader's term than the leader has written.
 
 After a revert, two leaders can have had the same term. A follower of the first meets no conflict while the second has
-written nothing of its own, or nothing but entries that the follower has compacted into a gap. So the leader causes one.
-It marks nobody itself, and so a stale report can cause no false alarm.
+written nothing of its own, or nothing but entries that the follower has compacted into a gap. The follower acknowledges
+any entry of that term in the gap's range. So the leader causes a conflict when the follower reports its longer log. The
+leader marks nobody itself, and so a stale report can cause no false alarm.
 """
 
 from collections.abc import Iterable

@@ -13,14 +13,14 @@ that lacks acknowledged events. Only its *witnesses* can know that; see `rewind_
   and its leader has all that is committed here; see `outdated_logs`.
 - It waits for an operator instead if it may have voted or acknowledged writes since the revert (`has_taken_part`),
   because no witness was reachable. Events may be lost then. Its welcome says so to the witness, which keeps its whole
-  logs, even the entries that it does not know to be committed.
+  logs, even the entries that it does not know to be committed, because those may have been acknowledged too.
 
 A node may have voted if it has counted after the witnessed time, or in this process before it met the witness, or if
 its map has no other node. The wait after a start is limited because two of three nodes must be able to start.
 
 A node discards nothing while it is being removed or shutting down, or below feature level 2, at which no new node could
 take its replicas over. One without replicas needs neither that level nor the majorities. The data is deleted at once,
-because it may hold erased events. A drained node is replaced by a drained one.
+because it may hold erased events, and the snapshot is a copy of it. A drained node is replaced by a drained one.
 
 With a corrupt row or `--original`, a node adopts the witnessed counts until all members have answered, because a false
 alarm would stop a sound node. It cannot do so after an upgrade, because an earlier disk snapshot looks the same. The

@@ -1,9 +1,10 @@
 """Send queues: the messages that clients have not taken yet, and the backpressure that bounds them.
 
-ZeroMQ limits its queues by the number of messages, whatever their size. So a large message is *tracked*: it counts here
-until ZeroMQ has written it. A client for which too much waits is *congested*, and the core reads no further events for
-it. Headers are sent all the same, because they carry heartbeats and the answers to appends. Only a client that lets
-those pile up is forgotten, so that it retries and does not wait for a dropped message.
+One connection can have thousands of subscriptions and reads, each due an append of 8 MiB. ZeroMQ limits its queues by
+the number of messages, whatever their size. So a large message is *tracked*: it counts here until ZeroMQ has written
+it. A client for which too much waits is *congested*, and the core reads no further events for it. Headers are sent all
+the same, because they carry heartbeats and the answers to appends. Only a client that lets those pile up is forgotten,
+so that it retries and does not wait for a dropped message.
 """
 
 from collections import deque

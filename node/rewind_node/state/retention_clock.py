@@ -4,8 +4,8 @@ Expiry cannot be undone, so this clock does not follow the wall clock when that 
 monotonic clock for an hour, in which an operator can correct the time, and only then catches up.
 
 A node cannot distinguish a jump from the time that it was down. So it stores this clock, and treats the difference at
-its next start as a jump. But it may advance at once to another node's retention clock, because that clock ignores
-jumps in the same way. So only a start of the whole cluster delays retention.
+its next start as a jump. But it may advance at once to another node's retention clock, up to its own wall clock,
+because the other node ignores jumps in the same way. So only a start of the whole cluster delays retention.
 """
 
 from collections.abc import Iterable

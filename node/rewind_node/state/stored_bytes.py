@@ -2,7 +2,7 @@
 
 Only a partition's leader is believed, because a follower that compacts slowly must not keep a context full. Its last
 report counts until one of the same or a higher term replaces it, so neither a failover nor the removal of a node
-changes a sum.
+changes a sum. A new report changes the sums only by its difference from the last.
 """
 
 from collections import defaultdict

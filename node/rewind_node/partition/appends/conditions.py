@@ -7,8 +7,9 @@ The applied events and the overlay each get a check's budget, and a check takes 
 
 If the matching event has one of the append's IDs, the leader reads the neighbouring positions, and returns the first
 result if the append repeats them in the same streams. The check is undecided while that event is unapplied. Nodes have
-no index of IDs, which would need a row for every event. An append that differs only in a tag that its condition names
-gets `INVALID`, also if it expects versions: after a conflict, its caller would write the event twice.
+no index of IDs, which would need a row for every event, whereas a tag costs one only where it is wanted. An append that
+differs only in a tag that its condition names gets `INVALID`, also if it expects versions: after a conflict, its caller
+would write the event twice.
 """
 
 from collections.abc import Iterator
@@ -35,7 +36,8 @@ from rewind_node.partition.reads.stream_reader import OtherTagsError
 # Budgets are in the bytes of `Range.cost`. A MiB takes a few milliseconds.
 CHECK_COST_MAX = 512 * 1024
 CLIENT_COST_MAX = 1024 * 1024  # for one connection in one turn
-NODE_COST_MAX = 2 * 1024 * 1024  # Beyond this in one turn, each further connection gets one check, up to twice as much.
+# Beyond this in one turn, each further connection gets one check, up to twice as much, so a flood starves no other.
+NODE_COST_MAX = 2 * 1024 * 1024
 NAME_COST = 512  # for preparing a query, for each of its types and tags
 EVENT_COST = 128  # for examining an event in the overlay or in a row
 

@@ -10,9 +10,9 @@ Invariants: settled ranges are beyond the checkpoint, ascend, and touch neither 
 not settled; a parked position is settled; a delay belongs to a failed position that awaits redelivery, or to a replay.
 
 A failed event blocks the later events of its stream. The consumer may skip those and report their positions as settled,
-so that the state stays small while other streams advance. It records them as a *backlog*: a range of the stream's
-versions that it must read again. They are still unsettled, although the checkpoint or a range covers them. A backlog's
-`position` is that of its first event if it is `exact`, and otherwise a lower bound.
+so that a blocked stream costs one row, however many events queue up, while other streams advance. It records them as a
+*backlog*: a range of the stream's versions that it must read again. They are still unsettled, although the checkpoint
+or a range covers them. A backlog's `position` is that of its first event if it is `exact`, and otherwise a lower bound.
 
 A *claim* makes a member the group's only consumer in this partition, its *owner*. `head` is always the newest position
 of the group's context. A *replay* is one more delivery of a parked event, at an operator's request. `room` is the

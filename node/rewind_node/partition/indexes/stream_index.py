@@ -4,14 +4,15 @@ A *row* points from a range of a stream's versions to the record in the log that
 *fresh* table in memory as entries are applied, like an LSM tree's memtable. A checkpoint *freezes* that table and
 writes its rows to the store in key order, one slice per turn, see `rewind_node.storage.index.segment_tree`. A crash
 loses only rows that the log can rebuild: the checkpoint's applied index is written with its last row, and later entries
-are applied again.
+are applied again. A lookup of a version tries the fresh table first, then the frozen one, and then the store.
 
 Rows are packed at once, in their stored format. Most runs create streams with one event each, so all their rows are the
 same bytes. An append therefore costs almost nothing here, and a checkpoint moves many rows with one call.
 
 Rows at or below a context's watermark are ignored. A stream that has no other rows is *forgotten*, and its name may be
 used again from version 1. The new stream's first row replaces old rows in the fresh table, and merges drop them from
-the segments. Rows of truncated events stay until the log is compacted, because compaction finds the entries by them.
+the segments. Rows of truncated events stay until the log is compacted, because compaction finds the entries by them. A
+replica that was fed a compacted log has holes between a stream's rows.
 
 With the native module, the stored rows of recently read short streams are kept until the next checkpoint. A read that
 has waited for the disk, and the append after it, then search no segment.

@@ -7,7 +7,7 @@ needs to know neither the setting nor the data format.
 Small rows shrink only with a dictionary. All frames use one that is part of the format; see `node/make_dictionary.py`.
 
 Frames have no checksum, because the entry's own cover the decompressed bytes. A value that cannot be decompressed is
-returned as it is, and fails those like any other corrupt row.
+returned as it is, and fails those like any other corrupt row, so it needs no repair of its own.
 
 A frame is decompressed and compared before it is stored, because a bug of the library would corrupt all replicas alike.
 If it differs, the row stays plain. No other kind of frame header is opened, so a flipped bit can claim 65,791 bytes at
@@ -47,6 +47,7 @@ PLAIN_BYTES_MAX = 1 << 16  # Only whole entries of data format 3 are larger.
 RATIO_MAX = 7 / 8  # A new row that shrinks less is not worth the time of each later read.
 ROW_OVERHEAD_BYTES = 22  # LMDB's header and pointer for a row, and the longest key of these tables.
 # Rows that do not shrink are tried ever more seldom: after so many in a row, one more is skipped between two tries.
+# Otherwise random bytes would be appended more slowly.
 MISSES_PER_SKIP = 16
 SKIPS_MAX = 31
 
@@ -107,7 +108,8 @@ def open_frame(data: bytes | memoryview) -> bytes:
 class Compression:
     """The compression of one engine's rows. New ones are compressed while it `is_on`, which needs data format 9.
 
-    `decoded_bytes` counts the bytes that were decompressed. Each takes about as long as a byte of a read's cost.
+    `decoded_bytes` counts the bytes that were decompressed. Each takes about as long as a byte of a read's cost, and
+    counts towards it, so that reads delay a turn's appends no longer than with plain rows.
     """
 
     def __init__(self, page_value_bytes: int) -> None:

@@ -7,15 +7,20 @@ then waits until `poll` finds the page, and makes another attempt.
 The checks only predict. A wrong prediction costs a page fault or a needless wait, never a wrong answer. Between
 attempts only page numbers and keys are kept, so repeated work sees new deletions.
 
-* **The gate.** Predictions are made only for `GATE_S` after a major fault or a missing page.
+* **The gate.** Predictions are made only for `GATE_S` after a major fault or a missing page. So a node whose data is
+  cached pays almost nothing, and its first contact with old data blocks for about one lookup.
 * **The time budget.** Once attempts have blocked for `BUDGET_S`, their lookups raise until the next `poll`. This alone
   keeps turns short where predictions are impossible or wrong.
 * **Progress.** An owner that keeps stopping at the same places, because its pages are evicted again, may block instead.
 
-`posix_fadvise` reports no completion, so a page that has come and gone looks as if it were on its way, and requests are
-repeated. `cachestat` could tell the two apart, but needs Linux 6.5. If no page comes for a second, predictions are
-suspended for 4 s, then 16 s, and so on. If the disk hangs, the next lookup then blocks, so other nodes take over the
-leaderships.
+`posix_fadvise` reports no completion, so to `mincore` a page that has come and gone looks as if it were on its way.
+That is common under a tight memory limit, during a long turn or while nothing polls. The request keeps its slot, and
+work that joins it would wait for its timeout, so requests are repeated. `cachestat` tells the two cases apart, and has
+shown that the kernel accepts such requests and evicts their pages. But it needs Linux 6.5, whereas a repeat works
+everywhere.
+
+If no page comes for a second, predictions are suspended for 4 s, then 16 s, and so on. If the disk hangs,
+the next lookup then blocks, so other nodes take over the leaderships.
 
 A stream's read awaits its index blocks and then its records, and a read by tags with few matches waits for more. A scan
 of the log first requests the index row of its next read, because the log's pages would fill the disk's queue. The

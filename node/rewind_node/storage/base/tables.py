@@ -174,7 +174,11 @@ class Tables(TablesReader, Protocol):
 
 
 class ReadAhead:
-    """Blocking scans of consecutive ranges of one table, as at a start, whose rows are fetched many at a time."""
+    """Blocking scans of consecutive ranges of one table, as at a start, whose rows are fetched many at a time.
+
+    They load filters, segments, sessions, groups, marks and deletions. Without the native module, they wait for one
+    page after another.
+    """
 
     def __init__(self, reader: TablesReader, table: str) -> None:
         self._reader = reader

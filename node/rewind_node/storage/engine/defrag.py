@@ -4,7 +4,8 @@ Deleted bytes remain in free pages, in the journal, and in the unused parts of l
 keeps some of the latter. A new file, the *draft*, that is written row by row never sees any of them.
 
 Each table is copied in key order, so the new file holds a prefix of it, and every write to that prefix is repeated
-there. A second pass compares the two files. Nothing here writes to the old file, so any failure only abandons the copy.
+there. A second pass compares the two files row by row, and each table's row count. Nothing here writes to the old file,
+so any failure only abandons the copy.
 
 Rows are copied in their stored form, so none grows. While compression is on, plain ones are compressed.
 

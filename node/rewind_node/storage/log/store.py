@@ -15,7 +15,7 @@ Its rules:
   which address consecutive rows by their stored order. These are unrelated to a session's runs of appends.
 * A *drop marker* records a replica that is deleted or being deleted; see `dropping`.
 * A write that meets corruption halfway leaves nothing behind, because the node goes on and commits.
-* An iterator must be finished or dropped before the next write.
+* An iterator must be finished or dropped before the next write. Using it later fails an assertion.
 """
 
 from collections import Counter

@@ -1,6 +1,6 @@
 """The stored terms of a log, which spare a start the search for the first index of each.
 
-They are only a hint: older versions change a log without them, so `RaftLog` verifies them by the digest.
+They are only a hint: repairs and older versions change a log without them, so `RaftLog` verifies them by the digest.
 Corrupt rows therefore count as none, and a write that meets a corrupt page is left out.
 
 The rows are `terms:P:N` in table `node`, with N from 000000 on. Each fits a page, and a new term changes only the last

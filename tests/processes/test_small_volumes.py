@@ -176,9 +176,9 @@ def test_a_leader_with_room_refuses_an_append_that_would_exhaust_its_followers(f
 def test_a_leader_with_room_refuses_tombstones_before_they_exhaust_its_followers(filled):
     with filled(nodes=3, sizes=LARGE, batch=20, percent_full=0) as run:
         leave_followers_free(run, 2.6)
-        count = 0
+        count, stream = 0, next(stream for context, stream in run.events if context == DOOMED)
 
-        while run.delete_from(Random(count).randbytes(110).hex(), DeletionRequest(Tombstone.DELETED)):
+        while run.delete_from(stream, DeletionRequest(Tombstone.DELETED)):
             count += 1
 
         assert count > 100

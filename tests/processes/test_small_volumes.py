@@ -176,12 +176,14 @@ def test_a_leader_with_room_refuses_an_append_that_would_exhaust_its_followers(f
 def test_a_leader_with_room_refuses_tombstones_before_they_exhaust_its_followers(filled):
     with filled(nodes=3, sizes=LARGE, batch=20, percent_full=0) as run:
         leave_followers_free(run, 2.6)
+        fields = [f"{number:0200}" for number in range(20)]  # These make each tombstone large.
         count, stream = 0, next(stream for context, stream in run.events if context == DOOMED)
 
-        while run.delete_from(stream, DeletionRequest(Tombstone.DELETED)):
+        while run.delete_from(stream, DeletionRequest(Tombstone.ERASED, 2, fields=fields)):
             count += 1
+            assert count < 500
 
-        assert count > 100
+        assert count > 10
         assert not any(host.state.storage_exhausted for host in run.members)
         run.check_that_deleting_all_makes_room()
 

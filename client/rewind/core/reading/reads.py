@@ -78,6 +78,7 @@ class StreamRead:
         self._remaining = limit
         self._reverse = reverse
         self._last_version: int | None = None  # the version of the last event returned
+        self.first_version = 1  # the stream's first remaining version, according to the latest chunk
         self._last_position = 0
         self._newest_version = 0  # the stream's version at the last chunk
         self.has_ended = limit == 0 or (before is not None and self._is_empty_range)
@@ -121,6 +122,7 @@ class StreamRead:
             # The replica may only be lagging, so the read is repeated as a linearizable one.
             self._consistency = ReadConsistency(fresh=True, at_least=self._consistency.at_least)
             return []
+        self.first_version = chunk.first_version
         if (chunk.first_version > 1 or chunk.expired) and self._ends_at_missing_events(chunk):
             self.has_ended = True
             return []

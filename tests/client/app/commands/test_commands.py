@@ -196,6 +196,20 @@ def test_deleted_events_leave_the_cache_and_must_be_allowed(store, delete, left)
     assert lenient.execute("s", add(3)).state == [*left, Added(3)]
 
 
+@pytest.mark.parametrize("length", [10, 100])
+def test_a_cached_stream_takes_one_read_of_its_new_events_after_a_pause(store, clock, monkeypatch, length):
+    commands = commands_on(store)
+    commands.execute("s", add(*range(length)))
+    append(store, "s", 1)
+    monkeypatch.setattr(store, "read", read := Mock(wraps=store.read))
+
+    clock.now_s = 60
+    outcome = commands.execute("s", count)
+
+    assert outcome.events == (Added(length + 1),)
+    assert [call.kwargs["after"] for call in read.call_args_list] == [length - 1]
+
+
 def test_expired_events_leave_the_cache_and_the_timers(store, url, clock, monkeypatch, tmp_path):
     monkeypatch.setattr(retention, "STEP_US", 200_000)
     commands, (forgotten, shortened) = commands_on(store, partial=True), PAIR

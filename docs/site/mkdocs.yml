@@ -3,6 +3,7 @@ site_name: Rewind
 site_description: A replicated, partitioned event store in Python
 docs_dir: pages
 use_directory_urls: false
+extra_css: [tables.css]
 
 theme:
   font: false # The site loads nothing from other hosts.

@@ -35,16 +35,14 @@ def metrics() -> Iterator[str]:
     """Yield the paragraphs of the page of metrics."""
     snapshot = {"ready": True, "status": {}, "metrics": Metrics().snapshot()}
     rows = {
-        each.name: (each.type, each.documentation)
+        each.name: (each.type, "", each.documentation)
         for each in SnapshotCollector(lambda: (snapshot, 0.0)).collect()
         if each.type == "gauge" and each.name not in DEFINITIONS
     }
-    rows |= {
-        f"{name}{{{each.label}}}" if each.label else name: (each.kind, each.help) for name, each in DEFINITIONS.items()
-    }
+    rows |= {name: (each.kind, each.label, each.help) for name, each in DEFINITIONS.items()}
     for family in text_string_to_metric_families("".join(GatewayMetrics(["/"], ["/"]).lines())):
-        labels = ",".join(label for label in family.samples[0].labels if label != "le")
-        rows[f"{family.samples[0].name.removesuffix('_bucket')}{{{labels}}}"] = family.type, family.documentation
+        labels = " and ".join(label for label in family.samples[0].labels if label != "le")
+        rows[family.samples[0].name.removesuffix("_bucket")] = family.type, labels, family.documentation
     yield "# Metrics"
     yield "[Monitoring](../operate/monitoring.md) shows how to collect these. Nodes also have `rewind_process_*`."
     for title, prefix in (
@@ -54,7 +52,12 @@ def metrics() -> Iterator[str]:
     ):
         yield f"## {title}"
         yield table(
-            "metric,type,meaning", ((f"`{name}`", *row) for name, row in sorted(rows.items()) if re.match(prefix, name))
+            "metric,meaning",
+            (
+                (f"`{name}`", f"*{kind.title()}{labels and f' by {labels}'}.* {text}")
+                for name, (kind, labels, text) in sorted(rows.items())
+                if re.match(prefix, name)
+            ),
         )
 
 

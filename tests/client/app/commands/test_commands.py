@@ -210,6 +210,25 @@ def test_a_cached_stream_takes_one_read_of_its_new_events_after_a_pause(store, c
     assert [call.kwargs["after"] for call in read.call_args_list] == [length - 1]
 
 
+def test_a_stream_that_begins_again_during_a_decision_leaves_no_old_state_in_the_cache(store, url, clock, monkeypatch):
+    monkeypatch.setattr(retention, "STEP_US", 200_000)
+    commands, (stream, other), context = commands_on(store), PAIR, url.rpartition("/")[2]
+    commands.execute(stream, add(1, 2))
+
+    def decide_slowly(_):
+        append(store, other, 1)
+        store.set_retention(context, max_events=1)
+        until(lambda: not store.version(stream))
+        store.set_retention(context, max_events=1000)
+        append(store, stream, 8, 9)
+        clock.now_s += 2
+        return [Added(3)]
+
+    commands.execute(stream, decide_slowly)
+
+    assert commands.load(stream).state == [Added(8), Added(9), Added(3)]
+
+
 def test_expired_events_leave_the_cache_and_the_timers(store, url, clock, monkeypatch, tmp_path):
     monkeypatch.setattr(retention, "STEP_US", 200_000)
     commands, (forgotten, shortened) = commands_on(store, partial=True), PAIR

@@ -60,6 +60,15 @@ def test_a_follower_whose_log_continues_the_idle_leaders_in_the_same_term_is_mar
     assert any(f"{DIVERGED} partition=0" in line for line in outcome.trace_lines)
 
 
+def test_clients_find_a_second_leader_of_the_same_term_once_the_first_is_removed():
+    outcome = run(with_misses(draw_plan(741_235)), keep_trace=True)
+
+    assert not outcome.findings
+    assert all(
+        any(f"partition=2 leader={name} term=2" in line for line in outcome.trace_lines) for name in ("n1", "n3")
+    )
+
+
 def test_damage_that_nobody_reads_on_any_replica_is_repaired_before_the_logs_are_compared(monkeypatch):
     def flip_first_entries(it):
         for index, host in enumerate(it.hosts, 1):

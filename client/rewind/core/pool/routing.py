@@ -105,6 +105,10 @@ class Routing:
             raise ProtocolError("the map's partitions cannot be the result of its splits")
         self.slots = Slots(firsts, tuple(row.partition for row in message.slots))
         self.partitions = tuple(sorted(set(self.slots.partitions)))
+        removed = self.addresses.keys() - {node.id for node in message.nodes}
+        for partition, leader in self._leaders.items():
+            if leader.node_id in removed:  # After a revert, its successor may lead in the same term or a lower one.
+                self.doubt_leader(partition)
         self.addresses = {node.id: node.address for node in message.nodes}
         self.names = {node.id: node.name for node in message.nodes}
         self.replicas = {row.partition: tuple(row.node_ids) for row in message.replicas}

@@ -397,7 +397,7 @@ def test_10_the_chart_adopts_and_upgrades_the_manifests_of_the_last_release(kube
     install_manifests(kube, writer, old_release)
     kube.folder = ROOT
 
-    assert "was created with 16" in kube.refusal(f"{manual('adopt')[0]} {SMALL} {FEW_PARTITIONS}")
+    assert "was created with 6," in kube.refusal(f"{manual('adopt')[0]} {SMALL} {FEW_PARTITIONS}")
     adopt(kube)
 
 

@@ -25,8 +25,16 @@ EVENTS = 300
 LIMITED = f"""
 import os
 
+from billiard.util import set_pdeathsig
 from celery.exceptions import SoftTimeLimitExceeded
-from celery.signals import task_prerun
+from celery.signals import task_prerun, worker_process_init
+
+
+# With an SQL broker, a thread of Celery forks the killed process's replacement, and Linux kills that when the thread
+# ends. If it holds the lock of Celery's queue then, the shutdown hangs, with or without Rewind.
+@worker_process_init.connect
+def outlive_the_forking_thread(**_):
+    set_pdeathsig(0)
 
 
 @task_prerun.connect

@@ -5,6 +5,7 @@ import inspect
 import signal
 import sys
 import threading
+import weakref
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
@@ -21,7 +22,8 @@ from rewind import Match, NewEvent
 from rewind.app import Codec, Commands, Memory, Projection, Reactor, sqlite
 from rewind_cluster.util.interruptible import InterruptibleFuture
 
-PLACES = str(Path(rewind.app.__file__).parent), __file__
+# Python drops an exception in the callback of a weak reference, such as those of `weakref`'s dictionaries.
+PLACES = str(Path(rewind.app.__file__).parent), weakref.__file__, __file__
 NUMBERS = count()
 
 pytestmark = pytest.mark.filterwarnings(

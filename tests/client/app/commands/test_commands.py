@@ -120,7 +120,22 @@ def test_the_cache_is_bounded_in_size_and_time(store, clock):
     clock.now_s += 300
     commands.load("d")
 
-    assert (list(kept._entries), kept._locks) == (["d"], {})
+    assert list(kept._entries) == ["d"]
+
+
+def test_unused_locks_are_dropped_and_a_held_one_stays(store):
+    commands = commands_on(store)
+
+    def load_others(_):
+        for number in range(3 * cache.SPARE_LOCKS):
+            commands.load(f"other-{number}")
+        with pytest.raises(rewind.Unavailable, match="an earlier call of this process on 's' is busy"):
+            commands.execute("s", add(1), timeout=0.05)
+        return []
+
+    commands.execute("s", load_others)
+
+    assert len(commands._executor._cache._locks) <= 2 + cache.SPARE_LOCKS
 
 
 @pytest.mark.slow

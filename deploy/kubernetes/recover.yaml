@@ -40,7 +40,7 @@ spec:
     spec:
       initContainers:
       - name: recover
-        image: registry.example/rewind:0.10.0
+        image: registry.example/rewind:0.11.0
         imagePullPolicy: IfNotPresent
         terminationMessagePolicy: FallbackToLogsOnError
         resources:

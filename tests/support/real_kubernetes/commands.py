@@ -7,7 +7,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
-OLD_VERSION, OLD_RELEASE = "0.9.0", "59e8b45823a36990e9584fde1b945b1b64fe15ce"
+OLD_VERSION, OLD_RELEASE = "0.10.0", "a2748b62963041aa8affd0657a704cf38068d499"
 
 
 def command_lines(text: str) -> list[str]:

@@ -135,6 +135,7 @@ def test_an_index_of_streams_behaves_like_a_dictionary_whatever_is_merged_or_los
 ) -> None:
     monkeypatch.setattr(stream_blocks, "VALUE_BYTES_MAX", 400)
     monkeypatch.setattr(segment_tree, "MERGED_AT_ONCE", 3)
+    monkeypatch.setattr(segment_tree, "SEGMENT_ROWS_MAX", 200)
     monkeypatch.setattr(segments, "MERGE_BUFFER_ROWS", 5)
     monkeypatch.setattr(stream_index, "ROWS_AT_ONCE", 7)
 

@@ -6,19 +6,29 @@ A segment is live once its row in table `segments` is committed. A *summary* row
 the number of segments, their combined checksums, and the applied index that they cover. It changes in the same commits,
 and its index equals the replica's. So loading the partition detects a row hidden by a corrupt page, and a segment that
 the applied index does not cover. Otherwise streams would appear missing or too short.
+
+A node's start reads all filters. A replica that is loaded later must not stall the others, so it reads the filters of
+`LOADED_ROWS_MAX` rows at once, and the others in slices.
 """
 
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Hashable, Iterator, Sequence
+from itertools import islice
 from struct import Struct
+from typing import TYPE_CHECKING
 from zlib import crc32
 
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base import layout
+from rewind_node.storage.base.page_cache import WAITING
 from rewind_node.storage.base.tables import Pair, ReadAhead, Tables
-from rewind_node.storage.index.segments import Segment
+from rewind_node.storage.index.segments import FILTER_PIECES_MAX, Segment
+
+if TYPE_CHECKING:
+    from rewind_node.storage.index.stream_blocks import FilterReader
 
 _SUMMARY = Struct(">QII")  # The applied index, the segment count, and the XOR of their rows' checksums.
 SEGMENT_NUMBER_MAX = (1 << 32) - 1
+LOADED_ROWS_MAX = 1 << 20  # Their filters have 3 MB.
 
 
 class Catalogue:
@@ -29,6 +39,7 @@ class Catalogue:
 
     def __init__(self, partition: int, engine: Tables, applied: int) -> None:
         self.segments: dict[int, list[Segment]] = {}
+        self.unloaded: dict[bytes, FilterReader] = {}  # by the keys of the segments whose filters are not read yet
         self.last_number = 0
         self._partition = partition
         self._engine = engine
@@ -40,12 +51,20 @@ class Catalogue:
 
     def _load(self) -> None:
         summary, filters = (0, 0, 0), ReadAhead(self._engine, layout.FILTERS)
+        rows_left = LOADED_ROWS_MAX
         for key, value in ReadAhead(self._engine, layout.SEGMENTS).scan(*layout.partition_range(self._partition)):
             if key == self._key:
                 summary = self._unpack_summary(value)
                 continue
             _, context, number = layout.segment_of_key(layout.SEGMENTS, key)
-            self.segments.setdefault(context, []).append(Segment.load(filters, key, value))
+            segment, reader = Segment.unpack(key, value)
+            self.segments.setdefault(context, []).append(segment)
+            if self._engine.cache.is_enabled and segment.row_count > rows_left:
+                self.unloaded[key] = reader
+            else:
+                rows_left -= segment.row_count
+                reader.add(filters.scan(key, layout.prefix_end(key)))
+                reader.finish()
             self.last_number = max(self.last_number, number)
             self._add_to_summary(key, value)
         if summary != (self._applied, self._count, self._checksum):
@@ -55,6 +74,23 @@ class Catalogue:
             )
         for segments in self.segments.values():
             segments.sort(key=lambda segment: segment.through)
+
+    def load_filter_slice(self, owner: Hashable) -> int:
+        """Read a slice of an `unloaded` filter, unless `owner` has to wait for the disk, and return its size."""
+        reader = next(iter(self.unloaded.values()))
+
+        def read() -> list[Pair]:
+            pieces = self._engine.scan(layout.FILTERS, reader.next_key, layout.prefix_end(reader.segment))
+            return list(islice(pieces, FILTER_PIECES_MAX))
+
+        pieces = self._engine.cache.attempt(owner, read, sequential=True)
+        if pieces is WAITING:
+            return 0
+        reader.add(pieces)
+        if len(pieces) < FILTER_PIECES_MAX:
+            reader.finish()
+            del self.unloaded[reader.segment]
+        return sum(len(value) for _, value in pieces)
 
     def _unpack_summary(self, value: bytes) -> tuple[int, int, int]:
         payload = layout.unseal(layout.SEGMENTS, self._key, value)

@@ -26,6 +26,12 @@ def _plant(name: str, where: Callable[..., Any] | property, old: str, new: str) 
 
 IN_MODEL = (
     _plant(
+        "progress stored before its deletions are carried out",
+        Compaction._walk,
+        "walked_bytes += _size(entries)",
+        "self.resume_index = min(first, self._last)",
+    ),
+    _plant(
         "merged gap keeps the lowest horizon",
         entry_compaction.as_gap,
         "horizon = max(horizon, *(entry.horizon for entry in entries))",
@@ -152,5 +158,23 @@ IN_SCRIPTS = (
             "+ else:",
         ),
         scripts.repair_during_compaction,
+    ),
+    (
+        _plant(
+            "compaction resumes after a repair",
+            Repair._restore_entries,
+            "delete_progress(self._store, self.partition)",
+            "pass",
+        ),
+        scripts.repair_between_restarts,
+    ),
+    (
+        _plant(
+            "compaction resumes after a rollback",
+            Compactor.__init__,
+            "compaction_progress.delete_progress_after_rollback(state.store)",
+            "state.store.engine.has_version_mark = True",
+        ),
+        scripts.repair_by_an_older_version,
     ),
 )

@@ -38,6 +38,7 @@ from rewind_node.storage.base import layout
 from rewind_node.storage.base.disk_reserve import UNLIMITED, DiskSpace
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.index import segment_tree
+from rewind_node.storage.log.compaction_progress import PassId, put_progress, read_progress
 from rewind_node.storage.log.store import ReplicaState, Store
 
 PARTITION = 1
@@ -49,6 +50,8 @@ SMALL_LIMITS = (
     (snapshots, "PART_BYTES", 150),
     (sessions, "SESSIONS_MAX", 3),
     (segment_tree, "MERGED_AT_ONCE", 2),
+    (segment_tree, "SEGMENT_ROWS_MAX", 40),
+    (compaction, "PROGRESS_BYTES", 1000),
     (compaction, "SLICE_BYTES", 3 * compaction.ENTRY_COST_BYTES),
     (compaction, "ROWS_AT_ONCE", 2),
     (compaction, "DELETIONS_MAX", 3),
@@ -258,10 +261,16 @@ class ModelReplica:
 
     def compact(self) -> None:
         """Do a slice of compaction, if one is possible."""
+        pass_id = PassId("", PARTITION, 1, self.compacted)
         if self.compaction is None and compaction.is_due(self.index, self.compacted):
-            self.compaction = Compaction(self.store, self.index, self.compacted)
+            self.store.engine.has_version_mark = True
+            self.compaction = Compaction(self.store, self.index, self.compacted, read_progress(self.store, pass_id))
             self.log.evict_through(self.compaction.horizon)
-        if self.compaction is not None and self.compaction.work():
+        if self.compaction is None:
+            return
+        is_finished = self.compaction.work()
+        put_progress(self.store, pass_id, self.compaction.resume_index)
+        if is_finished:
             if not self.compaction.has_postponed:
                 self.compacted = self.index.streams.segments.compacted = self.compaction.horizon
                 self._put_state(compacted=self.compacted)

@@ -34,6 +34,7 @@ from rewind_node.partition.deletion.compaction import Compaction
 from rewind_node.partition.indexes.deletion_table import DeletionTable
 from rewind_node.partition.reads import chunks
 from rewind_node.partition.reads.range_reader import RangeReader
+from rewind_node.storage.index.segment_tree import StreamSegments
 
 
 def write(at_s: float, *streams: str) -> tuple[float, str, dict[str, Any]]:
@@ -91,6 +92,37 @@ def test_the_seeds_are_clean_and_exercise_deletions() -> None:
         "recovery points",
     )
     assert [name for name in wanted if not counts[name]] == []
+
+
+MERGES_PLANT = Plant(
+    "a merge takes the inputs of the one that it interrupts",
+    "an interrupting merge chooses among all segments, and expiry drops those that are being merged",
+    "two merges replace the same segments",
+    0,
+    (),
+    (
+        Change(
+            StreamSegments._keys_in_merges,
+            """
+            - return {segment.key for _, merge in self._merges for segment in merge.inputs}
+            + return set()
+            """,
+        ),
+    ),
+)
+
+
+def test_merges_interrupt_each_other_in_some_seeds_which_find_a_bug_in_that() -> None:
+    def interruptions(seed: int) -> int:
+        outcome = run(draw_plan(seed))
+        assert not outcome.findings
+        return outcome.counts["cluster"].get("merges that interrupt another", 0)
+
+    seeds = range(FIRST_SEED + 7, FIRST_SEED + 60)
+    first = next(seed for seed in seeds if interruptions(seed))
+
+    with planted(MERGES_PLANT):
+        assert any(run(draw_plan(seed)).findings for seed in range(first, seeds.stop))
 
 
 ONCE_FAILED = {

@@ -76,6 +76,7 @@ class DeletionProgress:
         waiting = all_waiting(state)
         files = self._defragmenter.files_reports([row.partition for row in waiting]) if waiting else ()
         self._defragmenter.poll(files, waiting, is_compacting=self._compactor.is_active)
+        state.is_defragmenting = self._defragmenter.is_active
         # A map that is replayed after a restart may name an older placement than this node has acted on.
         files = files if files and is_map_current(state) else ()
         # The report is set twice, because `_lead` must see this node's new `files` before it can say what waits.

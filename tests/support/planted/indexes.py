@@ -34,7 +34,9 @@ PLANTS = (
                 Replica._apply,
                 """
                 - while self.applied < self.raft.commit and size < bytes_max:
-                -     entries = self.raft.log.slice(self.applied + 1, self.raft.commit, bytes_max, waits=False)
+                -     if size > new_bytes and self.added_rows + ENTRY_COST_ROWS * entry_count >= APPLY_ROWS_MAX:
+                -         break
+                -     entries = self.raft.log.slice(self.applied + 1, self.raft.commit, slice_bytes, waits=False)
                 + while self.applied < self.raft.log.last_index and size < APPLY_BYTES_MAX:
                 +     entries = self.raft.log.slice(self.applied + 1, self.raft.log.last_index, APPLY_BYTES_MAX)
                 """,
@@ -53,7 +55,9 @@ PLANTS = (
                 Replica._apply,
                 """
                 - while self.applied < self.raft.commit and size < bytes_max:
-                -     entries = self.raft.log.slice(self.applied + 1, self.raft.commit, bytes_max, waits=False)
+                -     if size > new_bytes and self.added_rows + ENTRY_COST_ROWS * entry_count >= APPLY_ROWS_MAX:
+                -         break
+                -     entries = self.raft.log.slice(self.applied + 1, self.raft.commit, slice_bytes, waits=False)
                 + end = self.raft.commit if self.raft.led_term else self.raft.log.last_index
                 + while self.applied < end and size < APPLY_BYTES_MAX:
                 +     entries = self.raft.log.slice(self.applied + 1, end, APPLY_BYTES_MAX)

@@ -14,7 +14,6 @@ from rewind_node.partition.appends.conditions import Conditions, Repetition
 from rewind_node.partition.applied.mismatch import Mismatch
 from rewind_node.partition.indexes import tag_index
 from rewind_node.partition.reads import range_reader, selection
-from rewind_node.storage.index import segment_tree
 from simulator.randomness import source
 from simulator.world import World
 
@@ -35,7 +34,6 @@ CHOICES: tuple[tuple[object, str, tuple[object, ...]], ...] = (
     (conditions, "OVERLAY_IDLE_US", (1_000, SHIPPED, SHIPPED)),
     (conditions, "OVERLAY_EVENTS_MAX", (3, SHIPPED, SHIPPED)),
     (read_replies, "RANGE_COST_MAX", (100_000, SHIPPED, SHIPPED)),
-    (segment_tree, "MERGED_AT_ONCE", (2, 3, SHIPPED)),
 )
 # A call of one of these methods is counted if its result passes the test.
 COUNTED: tuple[tuple[str, type, str, Callable[[Any], bool]], ...] = (

@@ -3,6 +3,8 @@
 import sys
 from contextlib import suppress
 
+MACOS_OPEN_MAX = 10_240  # what macOS allows each process by default
+
 
 def raise_open_files_limit(wanted: int) -> int:
     """Raise the soft limit of this process and its future children toward `wanted`, and return how many it allows."""
@@ -11,9 +13,10 @@ def raise_open_files_limit(wanted: int) -> int:
     import resource  # noqa: PLC0415 - Windows has neither the module nor the limit
 
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    soft, hard = (wanted if each == resource.RLIM_INFINITY else min(wanted, each) for each in limits)
-    with suppress(ValueError, OSError):  # macOS refuses limits that it reports as allowed.
-        if soft < hard:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, limits[1]))
-        return hard
+    soft, attempt = (wanted if each == resource.RLIM_INFINITY else min(wanted, each) for each in limits)
+    while attempt > soft:
+        with suppress(ValueError, OSError):  # macOS refuses limits that it reports as allowed.
+            resource.setrlimit(resource.RLIMIT_NOFILE, (attempt, limits[1]))
+            return attempt
+        attempt = MACOS_OPEN_MAX if attempt > MACOS_OPEN_MAX else attempt // 2
     return soft

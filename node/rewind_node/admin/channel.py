@@ -9,6 +9,7 @@ from contextlib import suppress
 from struct import Struct
 
 LENGTH = Struct(">I")
+SEND_FLAGS = getattr(socket, "MSG_NOSIGNAL", 0)  # macOS may lack it, and Python ignores SIGPIPE anyway.
 RECEIVED_BYTES_MAX = 64 * 1024  # Bytes per read.
 # This has room for more than one event of the largest size for each concurrent request.
 UNSENT_BYTES_MAX = 16 * 1024 * 1024
@@ -61,4 +62,4 @@ class Channel:
     def _flush(self) -> None:
         if self._socket is not None and self._unsent:
             with suppress(OSError):
-                del self._unsent[: self._socket.send(self._unsent, socket.MSG_NOSIGNAL)]
+                del self._unsent[: self._socket.send(self._unsent, SEND_FLAGS)]

@@ -148,7 +148,8 @@ class AdminProcess:
         assert self._process.stdin is not None
         pipe = self._process.stdin.fileno()
         fcntl.fcntl(pipe, fcntl.F_SETFL, fcntl.fcntl(pipe, fcntl.F_GETFL) | os.O_NONBLOCK)
-        with suppress(OSError):  # Over the user's pipe memory limit, the pipe stays at 64 KiB and needs more writes.
+        # On macOS, or over the user's pipe memory limit, the pipe stays at 64 KiB and needs more writes.
+        with suppress(AttributeError, OSError):
             fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
 
     def _flush(self) -> bool:

@@ -10,8 +10,10 @@ the store can need some at any time. So the highest descriptors are reserved, in
 import fcntl
 import os
 import resource
+import sys
 from collections.abc import Callable
 
+from rewind_cluster.util.open_files import raise_open_files_limit
 from rewind_node.exits import UsageError
 from rewind_node.network.listening import QUEUE_MAX
 from rewind_node.network.send_queues import start_tracking
@@ -32,7 +34,10 @@ class DescriptorReserve:
 
     def __init__(self) -> None:
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        self._wanted = max(soft, DESCRIPTORS_WANTED)
+        # macOS refuses limits below its hard one, which is infinite.
+        self._wanted = (
+            max(soft, DESCRIPTORS_WANTED) if sys.platform == "linux" else raise_open_files_limit(DESCRIPTORS_WANTED)
+        )
         self.is_in_use = False
         if self._total < DESCRIPTORS_MIN:
             raise UsageError(f"{self._total} file descriptors are too few for a node; raise LimitNOFILE, or ulimit -n")
@@ -42,7 +47,8 @@ class DescriptorReserve:
     @property
     def _total(self) -> int:
         """The number of descriptors that this process may have."""
-        return min(self._wanted, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
+        _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        return self._wanted if hard == resource.RLIM_INFINITY else min(self._wanted, hard)
 
     @property
     def size(self) -> int:

@@ -7,6 +7,7 @@ node. Only a permanent error is a usage error.
 import errno
 import os
 import socket
+import sys
 
 from rewind_node.exits import AddressUnavailableError, UsageError
 
@@ -55,8 +56,10 @@ def admit(descriptor: int, *, admitted: bool) -> None:
 
     Dropped clients retry by themselves. ZeroMQ can only unbind, which also closes existing connections, and recent
     kernels let only privileged processes filter a TCP socket. So the socket demands the highest time to live
-    (RFC 5082), which packets of ordinary clients do not have.
+    (RFC 5082), which packets of ordinary clients do not have. Only Linux can do that, so elsewhere none is dropped.
     """
+    if sys.platform != "linux":
+        return
     ttl_min = 0 if admitted else TTL_MAX
     listening = socket.socket(fileno=descriptor)
     try:

@@ -96,6 +96,11 @@ class DiskSpace:
 UNLIMITED = DiskSpace(1 << 62, 0)  # the space of a store that nobody measures
 
 
+def open_for_measuring(folder: Path) -> int:
+    """Return a folder's descriptor for a `DiskReserve`. On Linux, that needs no permission to read the folder."""
+    return os.open(folder, getattr(os, "O_PATH", os.O_RDONLY))
+
+
 class DiskReserve:
     """The reserve and the free space of a directory's file system, including free pages in the database file."""
 

@@ -4,7 +4,7 @@ LMDB needs new pages for the commits that only the journal has, at the latest wh
 headroom it gets them even if another file has taken the last byte of the file system.
 
 The file's size does not change, so no reader of the file notices. Where the file system cannot allocate ahead, or
-copies on write, there is no such protection.
+copies on write, there is no such protection, and neither is there on macOS.
 
 XFS allocates ahead by itself, so there the node gives back what exceeds the headroom.
 """
@@ -12,10 +12,11 @@ XFS allocates ahead by itself, so there the node gives back what exceeds the hea
 import ctypes
 import mmap
 import os
+import sys
 from contextlib import suppress
 from pathlib import Path
 
-from rewind_node.storage.base.disk_reserve import DiskReserve
+from rewind_node.storage.base.disk_reserve import DiskReserve, open_for_measuring
 
 HEADROOM_BYTES = 4 << 20  # LMDB needs 1 to 4 MiB for the changes in a full journal.
 RENEWAL_SHARE = 7  # A renewal leaves a seventh of the reserve, which lies between `EXHAUSTED_SHARE` and `GROWTH_SHARE`.
@@ -23,10 +24,12 @@ SURPLUS_BYTES_MAX = 1 << 20  # The file's list of extents grows too, which shoul
 FALLOC_FL_KEEP_SIZE = 1  # of <linux/falloc.h>. Python has only `posix_fallocate`, which would lengthen the file.
 BTRFS_SUPER_MAGIC, XFS_SUPER_MAGIC = 0x9123683E, 0x58465342  # of <linux/magic.h>
 BLOCK_BYTES = 512  # the unit of `st_blocks`
+IS_LINUX = sys.platform == "linux"
 
-_libc = ctypes.CDLL(None)
-_fallocate = getattr(_libc, "fallocate64", None) or _libc.fallocate  # musl has only the latter, with 64 bits.
-_fallocate.argtypes = ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64
+if IS_LINUX:
+    _libc = ctypes.CDLL(None)
+    _fallocate = getattr(_libc, "fallocate64", None) or _libc.fallocate  # musl has only the latter, with 64 bits.
+    _fallocate.argtypes = ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64
 
 
 class Headroom:
@@ -34,11 +37,11 @@ class Headroom:
 
     def __init__(self, file: Path) -> None:
         self._descriptor = os.open(file, os.O_WRONLY)
-        self._folder = os.open(file.parent, os.O_PATH)  # Only a folder reports the space of a project quota.
+        self._folder = open_for_measuring(file.parent)  # Only a folder reports the space of a project quota.
         self._reserve = DiskReserve(self._folder)
-        self._file_system = _file_system_type(self._descriptor)
+        self._file_system = _file_system_type(self._descriptor) if IS_LINUX else None
         # btrfs would gain nothing, and does not compress what is written into allocated blocks.
-        self._size_bytes = 0 if self._file_system == BTRFS_SUPER_MAGIC else HEADROOM_BYTES
+        self._size_bytes = 0 if self._file_system in (None, BTRFS_SUPER_MAGIC) else HEADROOM_BYTES
         self._extent_list_bytes = 0  # `st_blocks` includes these, as far as a truncation has shown.
         self._reached_bytes = self._held_bytes()  # the largest headroom so far
 

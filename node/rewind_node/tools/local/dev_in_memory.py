@@ -1,8 +1,4 @@
-"""`rewind-node dev --memory`: a `MemoryCluster` in the foreground. It uses nothing that only Linux has.
-
-Tests run it and the gateway on Linux, without the modules and functions that macOS and Windows lack. That says nothing
-about those systems' sockets and consoles.
-"""
+"""`rewind-node dev --memory`: a `MemoryCluster` in the foreground. It uses nothing that only Linux has."""
 
 import time
 

@@ -4,13 +4,12 @@ import os  # noqa: TID251 - this module is the real runtime
 import time  # noqa: TID251 - likewise
 from collections.abc import Callable
 from concurrent.futures import Future
-from threading import Thread
 from typing import Any, TypeVar
 
 from rewind.core.base.requests import Request
 from rewind.engine.clock import now_us
 from rewind.engine.thread import Engine
-from rewind_cluster.util.interruptible import InterruptibleFuture, wait_for_all
+from rewind_cluster.util.interruptible import InterruptibleFuture, start_in_thread, wait_for_all
 
 CLOSE_TIMEOUT_S = 5.0  # A write that takes longer is abandoned, which is safe because files are written atomically.
 
@@ -32,16 +31,8 @@ class ThreadedRuntime:
 
     def call(self, function: Callable[[], T]) -> Future[T]:
         """Start a function on a daemon thread, so that a repository that hangs cannot keep the program from exiting."""
-        future: InterruptibleFuture[T] = InterruptibleFuture()
-
-        def run() -> None:
-            try:
-                future.set_result(function())
-            except BaseException as error:  # noqa: BLE001 - whoever waits for the future raises it
-                future.set_exception(error)
-
+        future = start_in_thread(function, "rewind-backup")
         self._calls = [*(call for call in self._calls if not call.done()), future]
-        Thread(target=run, name="rewind-backup", daemon=True).start()
         return future
 
     def wall_us(self) -> int:

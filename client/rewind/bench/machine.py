@@ -36,7 +36,7 @@ class MachineLoad:
     """The load from other processes on the machine during one sample."""
 
     cores: int
-    load_average: tuple[float, float, float]
+    load_average: tuple[float, ...]  # empty if the system does not report it
     busy_percent: float
     busiest: tuple[Busy, ...]
 
@@ -48,7 +48,7 @@ class MachineLoad:
     @property
     def summary(self) -> str:
         """The load in one line, without the names of processes."""
-        averages = " ".join(f"{value:.2f}" for value in self.load_average)
+        averages = " ".join(f"{value:.2f}" for value in self.load_average) or "unknown"
         return (
             f"{self.cores} cores, load average {averages}, {self.busy_percent:.0f} % of a core busy with other things"
         )
@@ -71,10 +71,17 @@ def sample_machine_load(measured: Collection["psutil.Process"], sample_s: float 
     busy.sort(key=lambda each: -each.percent)
     return MachineLoad(
         cores=os.cpu_count() or 1,
-        load_average=psutil.getloadavg(),
+        load_average=_load_average(),
         busy_percent=round(sum(each.percent for each in busy), 1),
         busiest=tuple(each for each in busy if each.percent >= BUSY_PERCENT)[:BUSIEST_MAX],
     )
+
+
+def _load_average() -> tuple[float, ...]:
+    try:
+        return tuple(psutil.getloadavg())
+    except (OSError, RuntimeError):  # Windows has it only if its performance counters are on.
+        return ()
 
 
 def _children(process: "psutil.Process") -> list["psutil.Process"]:

@@ -46,6 +46,7 @@ from rewind_cluster.backups.keys import BackupKey, read_backup_keys
 from rewind_cluster.backups.repository import Repository
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.util.formatting import format_bytes, shown_time
+from rewind_cluster.util.interruptible import call_interruptibly
 from rewind_cluster.util.signals import handling
 from rewind_cluster.util.terminal import escape_text
 
@@ -301,7 +302,7 @@ def show_chains(options: Options, repository: Repository) -> None:
         for line in _restore_lines(repository.url, summaries):
             click.echo(escape_text(line))
         if len({summary.chain.cluster_id for summary in summaries}) > 1:
-            _warn_of_descendants(repository, "", printer.warn)
+            call_interruptibly(lambda: _warn_of_descendants(repository, "", printer.warn))
     if not summaries:
         click.echo(escape_text(f"There is no backup in {repository.url}."), err=True)
 
@@ -309,7 +310,7 @@ def show_chains(options: Options, repository: Repository) -> None:
 def _summary_to_list(repository: Repository, chain: Chain) -> Summary:
     """Return a chain's summary, or only what its listing shows if the service returns no file."""
     try:
-        return summarize(repository, chain)
+        return call_interruptibly(lambda: summarize(repository, chain))
     except ReadsRefusedError as error:
         return Summary(chain, None, ok=False, error=error)
 
@@ -382,7 +383,7 @@ def verify_chains(
         audit = Audit(runtime, repository, cluster_id, keys, printer)
         passed = drive(audit.verify_restore(until_us) if latest or until_us else audit.verify_all())
         if passed:
-            _warn_of_descendants(repository, cluster_id, printer.warn)
+            call_interruptibly(lambda: _warn_of_descendants(repository, cluster_id, printer.warn))
     return 0 if passed else EXIT_DAMAGED
 
 

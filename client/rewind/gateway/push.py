@@ -29,6 +29,7 @@ from rewind.events import Event
 from rewind.gateway.admission import Admission, Isolation, Slot
 from rewind.gateway.event_json import event_json
 from rewind.gateway.service import Answer, Failure, Service, ServiceConnection
+from rewind_cluster.util.interruptible import wait_for_event
 
 # These statuses count as a failed attempt of the event. 422 parks it at once, and any other error postpones it.
 FAILED_STATUSES = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.INTERNAL_SERVER_ERROR)
@@ -77,7 +78,7 @@ def push(join: Callable[[], Group], service: Service, options: PushOptions, stop
         logger.warning("left the group until the service listens again, so that other members get its events")
         with closing(ServiceConnection(service, options.silence_s)) as connection:
             while connection.connect() is not None:
-                if stopping.wait(PAUSE_MAX_S):
+                if wait_for_event(stopping, PAUSE_MAX_S):
                     return
         logger.info("the service listens again; joining the group")
 

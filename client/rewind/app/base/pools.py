@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from rewind.engine.cancellation import cancel_all, wait_for_all
-from rewind_cluster.util.interruptible import InterruptibleCondition
+from rewind_cluster.util.interruptible import InterruptibleCondition, join
 
 Job = Callable[[], Coroutine[Any, Any, object]]
 
@@ -92,7 +92,7 @@ class Threads:
             is_idle = self._changed.wait_for(lambda: not self._running, grace_s)
         for thread in self._threads if is_idle else ():
             if thread.is_alive():
-                thread.join()
+                join(thread)
 
 
 class Tasks:

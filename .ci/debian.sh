@@ -45,6 +45,15 @@ need_packages_for_other_tiers() {
     install_packages "${missing[@]}"
 }
 
+# For the tests on a Python for Windows, which micromamba gets. binutils links a library that Wine lacks.
+need_wine() {
+    local missing=()
+    command -v micromamba >/dev/null || { echo "install micromamba, to get a Python for Windows" >&2; return 1; }
+    command -v wine >/dev/null && command -v wineserver >/dev/null || missing+=(wine wine64)
+    command -v ld >/dev/null || missing+=(binutils)
+    install_packages "${missing[@]}"
+}
+
 # It is unpacked into the folder $programs. Installing its package would start a server, and add 200 MB of JavaScript.
 need_promtool() {
     ! command -v promtool >/dev/null || return 0

@@ -5,7 +5,7 @@ permissions:
   contents: read
 jobs:
   run:
-    runs-on: ubuntu-latest
+    runs-on: ${{ matrix.system || 'ubuntu-latest' }}
     timeout-minutes: 30
     strategy:
       fail-fast: false
@@ -15,6 +15,8 @@ jobs:
           - { task: check, python: "3.11" }
           - { task: test, python: "3.11" }
           - { task: test, python: "3.15" }
+          - { task: test, python: "3.13", system: ubuntu-24.04-arm } # Only real Arm has its weaker order of memory.
+          - { task: demo, python: "3.13", system: macos-latest }
     steps:
       - uses: actions/checkout@v5
         with:
@@ -25,19 +27,21 @@ jobs:
       - run: ./run ${{ matrix.task }}
         env:
           PYTHON: python
-  memory: # what the manual offers without Linux: `MemoryCluster`, and `rewind-node dev --memory`
+  without-linux: # what the manual offers on macOS and Windows
     runs-on: ${{ matrix.system }}
     timeout-minutes: 15
     strategy:
       fail-fast: false
       matrix:
-        system: [macos-latest, windows-latest]
+        include:
+          - { system: macos-latest, python: "3.13" }
+          - { system: windows-latest, python: "3.11" } # Its clock is coarse, and Ctrl-C ends no wait for a lock.
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
-      - run: python -m pip install ".[node]"
-      - run: python tests/node/tools/local/programs/without_linux.py
+          python-version: ${{ matrix.python }}
+      - run: python -m pip install ".[gateway,node,sql]"
+      - run: python tests/platforms/programs/without_linux.py

@@ -109,3 +109,18 @@ def test_a_connection_on_which_nothing_passes_any_more_is_replaced(doors: list[S
 
     assert appended.version == 2
     assert max(door.passed for door in doors) == 2
+
+
+@pytest.mark.slow
+def test_without_tcp_statistics_large_events_come_and_go_too(doors: list[SlowDoor], monkeypatch) -> None:
+    monkeypatch.setattr("rewind_cluster.util.traffic.is_supported", lambda: False)
+    given = [door.address for door in doors]
+    with (
+        rewind.connect(given, timeout=90) as writer,
+        rewind.connect(given, timeout=90) as reader,
+        ThreadPoolExecutor() as threads,
+    ):
+        appended = threads.submit(writer.append, "new", NewEvent("T", bytes(EVENT_BYTES)))
+        read = threads.submit(lambda: [len(event.data) for event in reader.read("there")])
+
+    assert (appended.result().version, read.result()) == (1, [EVENT_BYTES])

@@ -76,6 +76,7 @@ class Lab:
         self.lines: dict[str, SlowLink] = {}
         self.ended: list[Call] = []
         self._incarnation = 0
+        self._extends_timeouts = False  # as the sockets do without the kernel's statistics
 
     # ── the network ─────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -161,14 +162,17 @@ class Lab:
         return moved
 
     def _hang_up(self, address: str) -> None:
-        self.routes.pop(address, None)
+        if self.routes.pop(address, None) and self._extends_timeouts:
+            self.core.extend_timeout(address, self.now_us)
         if address in self.lines:
             self.lines[address].hang_up()
 
-    def slow_down(self, bytes_per_s: int) -> None:
-        """Delay messages by their size from now on, and simulate kernel traffic statistics."""
+    def slow_down(self, bytes_per_s: int, *, has_statistics: bool = True) -> None:
+        """Delay messages by their size from now on, and simulate kernel traffic statistics, or their absence."""
         self.lines = {address: SlowLink(bytes_per_s, self.now_us) for address in self.at}
-        self.core.watch(self._traffic)
+        self._extends_timeouts = not has_statistics
+        if has_statistics:
+            self.core.watch(self._traffic)
 
     def _traffic(self, address: str) -> Traffic | None:
         return self.lines[address].traffic(self.now_us, is_stopped=self.at[address].paused)

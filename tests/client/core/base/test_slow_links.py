@@ -196,3 +196,65 @@ def test_an_append_whose_progress_a_proxy_hides_gets_through(slow: Any) -> None:
     probed_while(slow, lambda: append not in slow.ended)
 
     assert append.error is None
+
+
+# Without the kernel's statistics, as on macOS and Windows.
+
+
+def without_statistics(make_lab: Callable[..., Any], bytes_per_s: int, events: int = 1) -> Any:
+    """Return a core on slow lines, whose nodes have large events."""
+    lab = make_lab(partitions=1).connect()
+    for _ in range(events):
+        lab.run(lab.append(data=bytes(MIB)))
+    lab.slow_down(bytes_per_s, has_statistics=False)
+    return lab
+
+
+@pytest.mark.parametrize("consistency", ["linearizable", "any"])
+@pytest.mark.parametrize("bytes_per_s", [SLOW_BYTES_PER_S, 500_000, 50_000])
+def test_without_statistics_a_large_answer_comes_on_a_later_attempt(make_lab, bytes_per_s, consistency) -> None:
+    lab = without_statistics(make_lab, bytes_per_s)
+    read = lab.calls.read("s", 0, None, False, consistency, None, 120.0)
+    request = read.next_request()
+
+    lab.core.request(request, lab.now_us)
+    lab.advance(120_000_000)
+
+    assert request.error is None
+    assert [len(event.data) for event in read.accept(request.result)] == [MIB]
+
+
+def test_without_statistics_a_subscription_gets_a_large_event(make_lab) -> None:
+    lab = without_statistics(make_lab, SLOW_BYTES_PER_S)
+
+    watcher = lab.subscribe()
+    lasts_us(lab, lambda: not watcher.events)
+
+    assert [len(event.data) for event in watcher.events] == [MIB]
+
+
+def test_without_statistics_the_timeout_stays_extended_while_large_answers_come(make_lab) -> None:
+    lab = without_statistics(make_lab, SLOW_BYTES_PER_S)
+    generations = set()
+
+    for _ in range(10):  # over 80 s
+        assert lab.ask(lab.calls.read("s", 0, None, False, "linearizable", None, 50.0).next_request()).error is None
+        generations.add(lab.sockets[lab.leading().address])
+
+    assert len(generations) == 1
+
+
+def test_without_statistics_only_a_silence_extends_the_timeout_and_only_for_a_while(make_lab) -> None:
+    lab = without_statistics(make_lab, FAST_BYTES_PER_S, events=0)
+    restarted, frozen, _ = lab.cluster.nodes
+    lab.advance(5_000_000)
+
+    lab.drop(restarted)
+    frozen.paused = True
+    lab.advance(6_000_000)
+    lab.resume(frozen)
+    lab.advance(2_000_000)
+
+    assert [lab.core.extended_timeout_us(address, lab.now_us) for address in lab.at] == [0, 15_000_000, 0]
+    lab.advance(70_000_000)
+    assert lab.core.extended_timeout_us(frozen.address, lab.now_us) == 0

@@ -1,23 +1,10 @@
-"""`rewind-node dev --memory` and `MemoryCluster`, with the names removed that only Linux has."""
-
-import subprocess
-import sys
-from pathlib import Path
+"""`rewind-node dev --memory` and `MemoryCluster`."""
 
 import pytest
+import zmq
 
 from rewind_node.cli import execute
 from rewind_node.testing import MemoryCluster
-
-PROGRAM = Path(__file__).parent / "programs/without_linux.py"
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("system", ["darwin", "win32"])
-def test_an_application_runs_without_the_names_of_linux(system):
-    ended = subprocess.run([sys.executable, PROGRAM, system], capture_output=True, text=True, check=False)
-
-    assert ended.stdout == "all is well, and the node has ended with 0\n", ended.stderr
 
 
 @pytest.mark.parametrize("flags", [["--nodes", "3"], ["--data-dir", "data"], ["--gateway"]])
@@ -33,3 +20,10 @@ def test_the_command_ends_with_its_node(monkeypatch, capsys):
 
     assert execute(["dev", "--memory"]) == 1
     assert "its events are lost" in capsys.readouterr().err
+
+
+def test_a_node_in_memory_sets_no_tcp_option_that_a_system_could_refuse(fresh_memory):
+    options = (zmq.TCP_MAXRT, zmq.TCP_KEEPALIVE, zmq.TCP_KEEPALIVE_IDLE, zmq.TCP_KEEPALIVE_INTVL)
+
+    with fresh_memory._turn_lock:
+        assert [fresh_memory._transport._clients.get(option) for option in options] == [0, -1, -1, -1]

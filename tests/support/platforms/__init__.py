@@ -1,0 +1,1 @@
+"""Other systems on Linux: Windows under Wine, and Arm under qemu."""

@@ -54,6 +54,15 @@ async def test_descriptors_that_are_closed_while_it_waits_do_not_stop_it(ends):
 
 
 @pytest.mark.asyncio
+async def test_it_goes_on_if_the_system_breaks_the_connection_that_wakes_it(ends):
+    readers = ReaderThread(asyncio.get_running_loop())
+
+    readers._wake_writer.shutdown(socket.SHUT_RDWR)
+
+    assert await receives(readers, ends)
+
+
+@pytest.mark.asyncio
 @pytest.mark.parametrize("is_closed", [True, False])
 async def test_it_ends_when_it_is_closed_or_forgotten(ends, is_closed):
     before = set(threading.enumerate())

@@ -14,7 +14,7 @@ from typing import Any, Self
 
 from waiting import until
 
-LIMIT_S = 40.0  # A program starts slowly under Wine, and other steps of CI take the cores.
+LIMIT_S = 240.0  # A program starts slowly under Wine, and other steps of CI take the cores.
 # Without a whole path, Wine would start a program through another one, which would get the signals.
 PROGRAMS = {
     "cmd": r"C:\windows\system32\cmd.exe",
@@ -42,18 +42,19 @@ def _environment() -> dict[str, str]:
 def running_wine() -> Iterator[None]:
     """Keep the services of the prefix in `WINEPREFIX` running, and then end them with all of its programs."""
     assert Path(os.environ["WINEPREFIX"], "drive_c/Python").is_dir(), "run `tox -e windows`"
-    # The services inherit the pipes of the first program, so that one has none. It ends with its input.
-    with subprocess.Popen(
-        ["wine", "cmd", "/q"],  # noqa: S607 - from the PATH
-        env=_environment(),
-        stdin=subprocess.PIPE,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-    ):
-        try:
-            yield
-        finally:
-            subprocess.run(["wineserver", "--kill"], check=False)  # noqa: S607 - likewise
+    # The services inherit the pipes of the first program, so that one has none.
+    quiet = {
+        "env": _environment(),
+        "stdin": subprocess.DEVNULL,
+        "stdout": subprocess.DEVNULL,
+        "stderr": subprocess.DEVNULL,
+    }
+    try:
+        for command in (["wineserver", f"--persistent={LIMIT_S:.0f}"], ["wine", PROGRAMS["cmd"], "/c", "exit"]):
+            subprocess.run(command, check=True, **quiet)
+        yield
+    finally:
+        subprocess.run(["wineserver", "--kill"], check=False)  # noqa: S607 - from the PATH
 
 
 class WindowsProgram:

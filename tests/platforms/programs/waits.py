@@ -221,7 +221,7 @@ def main():
                     sys.exit(f"{name} has ended by itself")
                 except KeyboardInterrupt:
                     print(f"interrupted in {name}.")  # noqa: T201 - likewise
-            store.close(0)
+            store.close(0.1)
 
 
 if __name__ == "__main__":

@@ -13,6 +13,7 @@ from eventsourcing.utils import Environment, EnvType, resolve_topic, strtobool
 from rewind.arguments import check_context, check_timeout
 from rewind.credentials import Credentials, load_credentials
 from rewind.errors import InvalidArgument
+from rewind.eventsourcing.cache_guard import CacheGuard
 from rewind.eventsourcing.datastore import RewindDatastore
 from rewind.eventsourcing.recorders import (
     RewindAggregateRecorder,
@@ -96,7 +97,10 @@ class RewindFactory(InfrastructureFactory[RewindTrackingRecorder]):
         if context not in self._datastores:
             target = replace(self._target, context=context)
             self._datastores[context] = RewindDatastore(target, ordered=ordered, create=self._create)
-        return recorder(self._datastores[context], text_ids=self._text_ids)
+        made = recorder(self._datastores[context], text_ids=self._text_ids)
+        if isinstance(made, RewindAggregateRecorder) and self.env.get("AGGREGATE_CACHE_MAXSIZE"):
+            made.cache_guard = CacheGuard()
+        return made
 
 
 def _target(text: str, timeout: float | None, credentials: Credentials | None) -> Target:

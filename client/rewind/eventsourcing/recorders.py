@@ -11,6 +11,7 @@ than the aggregate's, see `rewind.eventsourcing.versions`.
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import islice, takewhile
+from operator import attrgetter
 from typing import Any
 from uuid import UUID
 
@@ -30,6 +31,7 @@ from rewind.blocking.store import Store
 from rewind.calls.calls import PartArgument
 from rewind.errors import EventsDeleted, WrongExpectedVersion
 from rewind.events import AppendResult, Event, marks_imported_gap, may_be_imported
+from rewind.eventsourcing.cache_guard import CacheGuard
 from rewind.eventsourcing.datastore import RewindDatastore
 from rewind.eventsourcing.versions import Part, has_content, lost_events_error, originator_version, parts_of
 from rewind_cluster.names import TYPES_MAX
@@ -51,6 +53,8 @@ class RewindRecorder:
 class RewindAggregateRecorder(RewindRecorder, AggregateRecorder):
     """Keeps each aggregate's events in a stream that is named by its ID."""
 
+    cache_guard: CacheGuard | None = None  # The factory sets it if the application caches aggregates.
+
     def __init__(self, datastore: RewindDatastore, *, text_ids: bool = False) -> None:
         super().__init__(datastore, text_ids=text_ids)
         self._ahead: set[str] = set()  # the streams that are known to be ahead
@@ -68,6 +72,8 @@ class RewindAggregateRecorder(RewindRecorder, AggregateRecorder):
         """
         ahead: set[str] = set()
         with self.datastore as store:
+            if self.cache_guard:
+                self.cache_guard.check(store)
             while True:
                 parts = parts_of(stored_events, self._ahead, ahead)
                 try:
@@ -77,6 +83,8 @@ class RewindAggregateRecorder(RewindRecorder, AggregateRecorder):
                     if error.stream in ahead or not _is_only_ahead(store, error):
                         raise
                     ahead.add(error.stream)
+            if self.cache_guard and results:
+                self.cache_guard.add_written(store, max(results, key=attrgetter("position")))
         for stream in ahead:
             self._remember_ahead(stream)
         positions: list[int] = []
@@ -105,6 +113,10 @@ class RewindAggregateRecorder(RewindRecorder, AggregateRecorder):
                 events = (_read_backward if desc else _read_forward)(store, stream, after, lte, limit)
             except EventsDeleted as error:
                 raise lost_events_error(stream) from error
+            if self.cache_guard:
+                self.cache_guard.check(store)
+                for event in events[:1] + events[-1:]:
+                    self.cache_guard.add(event)
             is_bounded = lte is not None or limit is not None
             if is_bounded and (not events or may_be_imported(events[0])) and _has_imported_gap(store, stream):
                 raise lost_events_error(stream)

@@ -6,10 +6,13 @@ than all before it, so a backward search can stop there.
 
 A snapshot repeats the content of events. So none is returned once its aggregate has lost events, and they are erased as
 soon as that is noticed. Such an aggregate takes no further events, so its stream ends with the tombstone.
+
+A recovery can lose events and keep their snapshot, which is in another partition. A snapshot is therefore ignored if
+the event of its version is missing, or newer than the snapshot.
 """
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 from uuid import UUID
 
@@ -17,10 +20,12 @@ from eventsourcing.persistence import AggregateRecorder, IntegrityError, StoredE
 
 from rewind.blocking.store import Store
 from rewind.errors import AccessDenied, ContextNotFound, EventsDeleted, WrongExpectedVersion
-from rewind.events import ALL, NO_STREAM, Event, NewEvent
+from rewind.events import ALL, NO_STREAM, Event, NewEvent, may_be_imported
 from rewind.eventsourcing.recorders import RewindRecorder, newest_first
 from rewind.eventsourcing.versions import VERSION_KEY, Part, has_content, lost_events_error, originator_version
 from rewind_cluster.deletion.requests import Tombstone
+
+IsLost = Callable[[Store, Event], bool]  # whether a snapshot was made from an event that the cluster has lost
 
 LATE_KEY = "late"
 CONTEXT_SUFFIX = ".snapshots"
@@ -29,7 +34,7 @@ logger = logging.getLogger("rewind.eventsourcing")
 
 
 class RewindSnapshotRecorder(RewindRecorder, AggregateRecorder):
-    """Stores snapshots. Finding the newest usually takes two reads: one for it, and one for a tombstone."""
+    """Stores snapshots. Finding the newest usually takes three reads: for it, for its event, and for a tombstone."""
 
     # The store of the snapshots, which is a new one after a fork, and the store of the events that was made from it.
     _stores: tuple[Store, Store] | None = None
@@ -46,9 +51,9 @@ class RewindSnapshotRecorder(RewindRecorder, AggregateRecorder):
             for stream in by_stream:
                 if self._tombstone(store, stream) is not None:
                     raise lost_events_error(stream)
-            appends = [_prepare(store, stream, snapshots) for stream, snapshots in by_stream.items()]
+            appends = [_prepare(store, stream, snapshots, self._is_lost) for stream, snapshots in by_stream.items()]
             for append, snapshots in zip(appends, by_stream.values(), strict=True):
-                _insert(store, append, snapshots)
+                _insert(store, append, snapshots, self._is_lost)
                 self._discard_if_stale(store, append[0])  # An erasure may have come between the check and the append.
         return None
 
@@ -67,7 +72,7 @@ class RewindSnapshotRecorder(RewindRecorder, AggregateRecorder):
         with self.datastore as store:
             for event in filter(_is_snapshot, newest_first(store, str(originator_id))):
                 version = originator_version(event)
-                if (gt is None or version > gt) and (lte is None or version <= lte):
+                if (gt is None or version > gt) and (lte is None or version <= lte) and not self._is_lost(store, event):
                     found.append(StoredEvent(originator_id, version, event.type, event.data))
                     in_order += not event.metadata.get(LATE_KEY, True)
                 if desc and in_order == limit:
@@ -78,14 +83,31 @@ class RewindSnapshotRecorder(RewindRecorder, AggregateRecorder):
 
     def _tombstone(self, store: Store, stream: str) -> Event | None:
         """Return the tombstone at the end of an aggregate's events, if there is one."""
+        last = self._read_events(store, stream, reverse=True, limit=1) or ()
+        return next((each for each in last if each.is_tombstone), None)
+
+    def _is_lost(self, store: Store, snapshot: Event) -> bool:
+        """Return whether a snapshot was made from an event that the cluster has lost."""
+        if may_be_imported(snapshot):  # Its time is that of the import.
+            return False
+        version = originator_version(snapshot)
+        try:  # The stream may be one version ahead.
+            events = self._read_events(store, snapshot.stream, after=max(0, version - 1), limit=2)
+        except EventsDeleted:
+            return False
+        if events is None or not all(map(has_content, events)):  # The tombstone decides.
+            return False
+        return not any(originator_version(each) == version and each.timestamp < snapshot.timestamp for each in events)
+
+    def _read_events(self, store: Store, stream: str, **options: Any) -> list[Event] | None:
+        """Return some events of an aggregate, or None if they are stored elsewhere."""
         if not self.datastore.context.endswith(CONTEXT_SUFFIX):
             return None
         try:
             if self._stores is None or self._stores[0] is not store:
                 self._stores = store, store.with_context(self.datastore.context.removesuffix(CONTEXT_SUFFIX))
-            _, events = self._stores
-            return next((each for each in events.read(stream, reverse=True, limit=1) if each.is_tombstone), None)
-        except ContextNotFound:  # The events are stored elsewhere.
+            return list(self._stores[1].read(stream, **options))
+        except ContextNotFound:
             return None
 
     def _discard_if_stale(self, store: Store, stream: str) -> bool:
@@ -110,17 +132,17 @@ def _is_snapshot(event: Event) -> bool:
     return has_content(event) and VERSION_KEY in event.metadata
 
 
-def _insert(store: Store, append: Part, snapshots: list[StoredEvent]) -> None:
+def _insert(store: Store, append: Part, snapshots: list[StoredEvent], is_lost: IsLost) -> None:
     while True:
         try:
             store.append(*append)
         except (WrongExpectedVersion, EventsDeleted):  # another writer has appended a snapshot or a tombstone
-            append = _prepare(store, append[0], snapshots)
+            append = _prepare(store, append[0], snapshots, is_lost)
         else:
             return
 
 
-def _prepare(store: Store, stream: str, snapshots: list[StoredEvent]) -> Part:
+def _prepare(store: Store, stream: str, snapshots: list[StoredEvent], is_lost: IsLost) -> Part:
     """Return the append of one aggregate's snapshots, or raise `IntegrityError` if a version has a snapshot already.
 
     The append expects the stream version that was read, so it fails if another writer invalidates this check.
@@ -129,7 +151,7 @@ def _prepare(store: Store, stream: str, snapshots: list[StoredEvent]) -> Part:
     expected, used_versions = NO_STREAM, set()
     for event in newest_first(store, stream):
         expected = max(expected, event.version)
-        if not _is_snapshot(event):
+        if not _is_snapshot(event) or (originator_version(event) >= lowest and is_lost(store, event)):
             continue
         used_versions.add(originator_version(event))
         if originator_version(event) < lowest and not event.metadata.get(LATE_KEY, True):

@@ -161,3 +161,22 @@ def test_a_snapshot_that_races_with_forget_is_erased_too(club, monkeypatch):
     club.take_snapshot(ada.id, version=1)
 
     assert b'"Ada"' not in stored(club.snapshots.recorder)
+
+
+@pytest.mark.parametrize("kind", [Person, PersonFromZero])
+def test_a_snapshot_of_lost_events_is_ignored_and_can_be_taken_again(env, kind):
+    with Club(env) as club, club.recorder.datastore as store:
+        lost = club.admit("Ada", kind)
+        store.delete_context(club.recorder.datastore.context)
+
+    with Club(env) as club:
+        with pytest.raises(AggregateNotFoundError):
+            club.repository.get(lost.id)
+        person = kind._create(kind.Created, id=lost.id, name="Bob")
+        for _ in range(3):
+            person.visit()
+        club.save(person)
+        assert club.repository.get(lost.id).name == "Bob"
+        club.take_snapshot(lost.id)
+
+        assert [each.state["name"] for each in club.snapshots.get(lost.id)] == ["Bob"]

@@ -1,0 +1,113 @@
+"""A cached state keeps no event that a revert of the disks has lost, although new events get the same positions."""
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+import pytest
+from app_examples.domain import CODEC, WAIT_S, Added, Rang, add, append, commands_on, count, evolve
+from eventsourcing.application import Application
+from eventsourcing.domain import Aggregate, event
+from eventsourcing.persistence import ProgrammingError
+from real_nodes.runbook import put_back, take_snapshot
+
+import rewind
+from rewind.app import AsyncCommands, Erased, Reactor, Timer, Timers
+from rewind.app.commands import folding, stream_commands
+from rewind.eventsourcing import cache_guard
+
+pytestmark = pytest.mark.processes
+
+
+@pytest.fixture
+def cluster(make_cluster, monkeypatch):
+    for module in folding, stream_commands:  # A revert may take less time than an entry is trusted.
+        monkeypatch.setattr(module, "TRUSTED_S", 0.1)
+    monkeypatch.setattr(cache_guard, "TRUSTED_US", 100_000)
+    return make_cluster(1, partitions=1).serve()
+
+
+def revert(cluster):
+    put_back(cluster, cluster.nodes[0])
+    cluster.serve()
+
+
+def test_every_kind_of_command_decides_on_the_events_that_are_stored(cluster):
+    asyncio.run(check_every_kind_of_command(cluster))
+
+
+async def check_every_kind_of_command(cluster):
+    streams, seen = ["load", "execute", "refusal", "reactor", "timer", "asyncio"], {}
+
+    def note(name, state):
+        seen[name] = [each.n for each in state if not isinstance(each, Rang)]
+        return [] if name == "refusal" else count(state)
+
+    with rewind.connect(cluster.url, timeout=WAIT_S) as store:
+        async with rewind.connect_async(cluster.url, timeout=WAIT_S) as async_store:
+            commands, async_commands = commands_on(store), AsyncCommands(async_store, CODEC, list, evolve)
+            commands.execute("timer", lambda _: [Timer.after("t", -timedelta(days=1))])
+            take_snapshot(cluster, cluster.nodes[0])
+            for stream in streams:
+                commands.execute(stream, add(1000))
+            await async_commands.load("asyncio")
+            revert(cluster)
+            for stream in [*streams, "source"]:
+                append(store, stream, 1)
+
+            note("load", commands.load("load").state)
+            for stream in "execute", "refusal":
+                commands.execute(stream, partial(note, stream))
+            react = lambda *_: {"reactor": partial(note, "reactor")}  # noqa: E731
+            Reactor(commands, "r", CODEC, react, prefix="source", after=None).catch_up()
+            Timers(commands, {"t": lambda state, _: note("timer", state)}, prefix="timer").fire_due(datetime.now(UTC))
+            await async_commands.execute("asyncio", partial(note, "asyncio"))
+
+    assert seen == {stream: [1] for stream in streams}
+
+
+def test_an_erasure_reaches_a_cache_that_has_known_a_lost_tombstone_at_a_higher_position(cluster):
+    with rewind.connect(cluster.url, timeout=WAIT_S) as store:
+        commands = commands_on(store)
+        append(store, "s", 1)
+        take_snapshot(cluster, cluster.nodes[0])
+        append(store, "s", 2, 3, 4)
+        store.erase("s", [2])
+        commands.load("s")
+        revert(cluster)
+        assert commands.load("s", timeout=WAIT_S).state == [Added(1)]
+
+        store.erase("s", [1])
+
+        assert commands.load("s").state == [Erased("Added")]
+
+
+class Account(Aggregate):
+    balance = 0
+
+    @event("Booked")
+    def book(self, cents):
+        self.balance += cents
+
+
+def test_the_aggregate_cache_of_eventsourcing_gives_no_lost_event(cluster):
+    env = {"PERSISTENCE_MODULE": "rewind.eventsourcing", "REWIND_SERVERS": cluster.servers, "REWIND_TIMEOUT": "90"}
+
+    def book(application, cents):
+        account = application.repository.get(opened.id)
+        account.book(cents)
+        application.save(account)
+        return application.repository.get(opened.id)
+
+    with Application(env | {"AGGREGATE_CACHE_MAXSIZE": "10"}) as service, Application(env) as other:
+        service.save(opened := Account())
+        take_snapshot(cluster, cluster.nodes[0])
+        held = book(service, 1000)
+        revert(cluster)
+        book(other, 1)
+        held.book(-500)
+
+        for call in partial(service.repository.get, opened.id), partial(service.save, held):
+            with pytest.raises(ProgrammingError, match="aggregate cache"):
+                call()
+        assert other.repository.get(opened.id).balance == 1

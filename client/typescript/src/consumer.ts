@@ -58,6 +58,8 @@ type Reply = Omit<Polled, "events"> & { sent: number };
 const WAIT_S = 20;
 // After an abort, a poll stays open this long. A page that is on its way would otherwise wait for its leases to end.
 const HANG_UP_AFTER = 250;
+// Other events wait this long for one that is on its last attempt.
+const LAST_ATTEMPT_WAIT = 5000;
 const PAGE_EVENTS_MAX = 1000;
 const BACKOFF_MAX = 60_000;
 const REASON_CHARACTERS_MAX = 200;
@@ -108,7 +110,7 @@ export class Consumer {
         }
         const started = events.map((event) => this.#start(event, leases, url));
         // If a new event crashed the process, the one on its last attempt would be parked for it.
-        if (events.some((event) => event.attempt >= maxAttempts)) await Promise.all(started);
+        if (events.some((event) => event.attempt >= maxAttempts)) await waitAtMost(started, LAST_ATTEMPT_WAIT);
         // With `Promise.race`, a slow handler's promise would keep memory for each event that passes it.
         if (this.#running.size >= concurrency) await new Promise<void>((resolve) => (this.#onFreeSlot = resolve));
       }
@@ -302,6 +304,13 @@ class Leases {
     clearTimeout(this.#extension);
     clearTimeout(this.#expiry);
   }
+}
+
+/** Waits until all tasks have ended, or so many milliseconds have passed. */
+async function waitAtMost(tasks: Promise<void>[], duration: number): Promise<void> {
+  let timer: ReturnType<typeof setTimeout> | undefined;
+  const late = new Promise((resolve) => (timer = setTimeout(resolve, duration)));
+  await Promise.race([Promise.all(tasks), late]).finally(() => clearTimeout(timer));
 }
 
 /** Returns a text that the gateway accepts, because it refuses all answers of a request for one bad reason. */

@@ -193,6 +193,24 @@ test("nothing new is taken during a last attempt", async (t) => {
   assert.equal(during, 0);
 });
 
+test("a last attempt that hangs holds the other streams back only for a while", async (t) => {
+  const { consume, stop, answers } = await groupOf(t, 1, 1);
+  const other = deferred();
+
+  await consume(
+    async ({ stream }, { attempt }) => {
+      if (stream.endsWith("-other")) return other.resolve();
+      if (attempt === 1) throw new Error("again");
+      await store.append(`${stream}-other`, [event()], { expected: 0 });
+      await other.promise;
+      stop.abort();
+    },
+    { concurrency: 4, maxAttempts: 2, retryAfter: 1, handlerTimeout: 60_000 },
+  );
+
+  assert.equal(answers.ack.length, 2);
+});
+
 test("behind a balancer that loses requests and answers, no event is lost or overtaken", async (t) => {
   const random = seeded(3);
   const faults = ["lose request", "lose answer", "bad gateway"];

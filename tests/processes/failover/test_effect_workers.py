@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 from app_examples import effect_worker
 from app_examples.domain import WAIT_S
-from long_runs import scaled
+from long_runs import long_only, scaled
 from waiting import until
 
 import rewind
@@ -90,3 +90,28 @@ def test_each_event_comes_in_order_and_only_a_kill_or_a_slow_call_repeats_one(tm
 
         assert not store.parked("e")
     check(read_notes(path), versions, concurrency, killed)
+
+
+@pytest.mark.parametrize("runtime", ["threads", *long_only("asyncio")])
+def test_an_event_that_kills_its_process_is_parked_and_no_other_is(tmp_path, runtime):
+    codec, workers = Codec(effect_worker.Mail), []
+    (path := tmp_path / "notes").touch()
+
+    def is_done():
+        if not workers or workers[-1].poll() is not None:
+            command = [sys.executable, effect_worker.__file__, cluster.url, path, "32", runtime]
+            workers.append(stack.enter_context(subprocess.Popen(command)))
+            stack.callback(workers[-1].kill)
+        return [each.lag for each in store.groups()] == [0]
+
+    with (
+        MemoryCluster(partitions=2) as cluster,
+        rewind.connect(cluster.url, timeout=WAIT_S) as store,
+        ExitStack() as stack,
+    ):
+        for number in range(12):
+            store.append(f"s-{number}", codec.encode(effect_worker.Mail(1.5 if number == 6 else 2, number == 6)))
+        until(is_done, limit_s=2 * WAIT_S)
+
+        assert [each.event.stream for each in store.parked("e")] == ["s-6"]
+    assert len({each.stream for each in read_notes(path) if each.what == "end"}) == 11

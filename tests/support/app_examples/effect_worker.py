@@ -1,4 +1,6 @@
-"""An effect worker's process, which notes the beginning and the end of each call. An event says how long that takes.
+"""An effect worker's process, which notes the beginning and the end of each call.
+
+An event says how long its call takes, and whether that then kills the process.
 
 Arguments: URL, the file for the notes, the concurrency, and `threads` or `asyncio`. SIGUSR1 calls `stop`.
 """
@@ -20,17 +22,24 @@ MAX_ATTEMPTS = 3
 @dataclass
 class Mail:
     seconds: float
+    is_poison: bool = False
 
 
 def note(what, stream="-", version=0):
     os.write(FILE, f"{time.monotonic()} {os.getpid()} {what} {stream} {version}\n".encode())
 
 
+def end(value, event):
+    if value.is_poison:
+        os.kill(os.getpid(), signal.SIGKILL)
+    note("end", event.stream, event.version)
+
+
 def in_threads():
     def perform(value, event, _):
         note("begin", event.stream, event.version)
         time.sleep(value.seconds)
-        note("end", event.stream, event.version)
+        end(value, event)
 
     with rewind.connect(URL, timeout=90) as store:
         worker = Effects(store, "e", Codec(Mail), perform, **OPTIONS)
@@ -44,7 +53,7 @@ async def in_tasks():
     async def perform(value, event, _):
         note("begin", event.stream, event.version)
         await asyncio.sleep(value.seconds)
-        note("end", event.stream, event.version)
+        end(value, event)
 
     async with rewind.connect_async(URL, timeout=90) as store:
         worker = AsyncEffects(store, "e", Codec(Mail), perform, **OPTIONS)

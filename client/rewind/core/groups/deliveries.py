@@ -46,8 +46,9 @@ class Deliveries:
     core's thread needs in a callback.
 
     `is_pooled`: the application takes further events while it works on others, and settles each by itself. A suspect
-    then waits until no event is in flight, and stays alone however long it takes. A partition's replays come one at a
-    time, and take turns with its new events.
+    then waits for the events in flight, and the next events wait for it. A partition's replays come one at a time, and
+    take turns with its new events. Nothing waits for an event beyond its first `CALL_US`, so a crash can be blamed on
+    the wrong event only beside a slower call. Nothing signals the end of a suspect's waits, so a pool must poll.
     """
 
     def __init__(
@@ -88,9 +89,9 @@ class Deliveries:
         `consumer_id`: the thread or task that gets the event. `in_batch`: the event would be added to a batch.
         A claim that delivers moves to the end of the schedule. One without events is removed from it.
         """
-        if (suspect := self._suspect) and suspect.state is EventState.DELIVERED and not suspect.claim.lost:
+        now_us, is_pool_busy = self.clock(), self._is_pool_busy if self.is_pooled else None
+        if self._suspect and self._suspect.is_awaited(now_us):
             return None
-        now_us, is_pool_busy = self.clock(), self._has_delivered if self.is_pooled else None
         while not self.ended and (claim := self._next_claim(now_us)) is not None:
             held = claim.take(now_us, in_batch=in_batch, is_pool_busy=is_pool_busy)
             if claim.may_be_due_earlier:
@@ -104,7 +105,7 @@ class Deliveries:
                 held.consumer_id, held.number, held.batch_size = consumer_id, self._delivery_count, 0
                 self._suspect = held if self.is_pooled and held.suspect else None
                 return held
-            if self.is_pooled and claim.next_is_suspect and self._has_delivered():
+            if self.is_pooled and claim.next_is_suspect and self._is_pool_busy():
                 break
             if claim is self._isolating or (
                 claim.next_goes_alone if in_batch else now_us < claim.rereading.until_us < NEVER_US
@@ -113,8 +114,9 @@ class Deliveries:
             del self._schedule[claim]
         return None
 
-    def _has_delivered(self) -> bool:
-        return bool(self._delivered())
+    def _is_pool_busy(self) -> bool:
+        now_us = self.clock()
+        return any(held.is_awaited(now_us) for held in chain.from_iterable(self._delivered()))
 
     def _next_claim(self, now_us: int) -> PartitionClaim | None:
         if self._isolating is not None and not self._isolating.is_isolating(now_us):

@@ -14,21 +14,29 @@ from rewind.formats.retry_after import retry_after_s
 from rewind_cluster.names import shown
 
 PAUSE_MIN_S = 0.1  # `Retry-After: 0`, or a date in the past, must not cause a busy loop.
+UNREADABLE_PAUSE_S = 1.0  # A service whose header is malformed has refused the call all the same.
 PROBE_S = 1.0  # One more call is allowed this often, so that slow calls do not hold back the other streams.
 
 
 class Pause(Exception):  # noqa: N818 - it is no failure
     """Raised by an effect: the worker begins no call for `seconds`, and then repeats this one. No attempt is used up.
 
-    `seconds` may also be the text of a `Retry-After` header, with a number or a date. A pause lasts at least 0.1 s.
+    `seconds` may also be the text of a `Retry-After` header, with a number, a date or a Unix time. A text that cannot
+    be read means one second. `date`: the answer's `Date` header, from which a time then counts in place of this
+    machine's clock. A pause lasts at least 0.1 s, and at most a day.
+
     An event that is refused again waits twice as long as before, up to five minutes, so that others get their turn.
     A pause holds back this process only. `error` shows it once no call has been accepted for ten seconds.
     `catch_up` and `settle` wait for a pause of less than ten seconds, and raise a longer one.
     """
 
-    def __init__(self, seconds: float | str) -> None:
+    def __init__(self, seconds: float | str, date: str | None = None) -> None:
         super().__init__(seconds)
-        number: object = retry_after_s(seconds) if isinstance(seconds, str) else seconds
+        if not isinstance(date, str | None):
+            raise InvalidArgument(f"Pause needs the text of a Date header as date, not {shown(date)}")
+        number: object = seconds
+        if isinstance(seconds, str) and (number := retry_after_s(seconds, date or "")) is None:
+            number = UNREADABLE_PAUSE_S
         if isinstance(number, bool) or not isinstance(number, int | float) or number != number:  # noqa: PLR0124 - NaN
             raise InvalidArgument(f"Pause needs a number of seconds or a Retry-After header, not {shown(seconds)}")
         self.seconds: float = min(max(number, PAUSE_MIN_S), RETRY_AFTER_MAX_S)

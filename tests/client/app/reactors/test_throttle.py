@@ -63,11 +63,13 @@ def test_a_call_that_hangs_after_a_pause_holds_the_others_back_for_a_second():
 def test_a_pause_takes_a_number_or_a_header_within_limits():
     given = {2: 2, " 120": 120, "1.5": 1.5, "0": 0.1, "-5": 0.1, "9" * 400: 86_400, 10**400: 86_400}
     given |= {"Fri, 01 Jan 2027 00:00:30 GMT": 30, "Wed, 21 Oct 2015 07:28:00 GMT": 0.1}
+    given |= {"": 1, "soon": 1, "nan": 1, "Fri, 01 Jan 2027 23:59:60 GMT": 1, "30, 40": 40, "1798761620": 20}
 
     with freeze_time("2027-01-01"):
         assert {each: Pause(each).seconds for each in given} == given
+    assert Pause("Wed, 21 Oct 2015 07:28:09 GMT", date="Wed, 21 Oct 2015 07:28:00 GMT").seconds == 9
     assert pickle.loads(pickle.dumps(Pause("7"))).seconds == 7  # noqa: S301
-    for wrong in None, True, math.nan, "", "soon", "nan":
+    for wrong in None, True, math.nan, b"1":
         with pytest.raises(rewind.InvalidArgument, match="Pause needs"):
             Pause(wrong)
 

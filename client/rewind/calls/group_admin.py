@@ -7,8 +7,9 @@ A group is not created explicitly: it exists in a partition from the first claim
 partition in which the group was never claimed.
 """
 
+import logging
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from rewind import arguments
 from rewind.calls.calls import After, Calls
@@ -41,13 +42,23 @@ from rewind_cluster.protocol.group_messages import (
     ReplayParked,
     ResetGroup,
 )
-from rewind_cluster.wire import UINT_MAX, Frame
+from rewind_cluster.wire import UINT_MAX, Frame, check_ranges
 
 Frames = Sequence[Frame]
 Chosen = Iterable[ParkedEvent | Event | tuple[int, int]]  # a pair is a partition and a position
 
 PARKED_PAGE = 100  # this many parked events are read at once, usually a few megabytes
 CLAIM_CONFLICTS = frozenset({Code.HELD})  # retried, because the refusal only means that a claim was in progress
+ANY_STREAM = "$reset"  # A node lists the unsettled ranges only for a stream. They differ only by that stream's backlog.
+
+logger = logging.getLogger("rewind.client")
+
+
+class ResetResult(NamedTuple):
+    """Whether a reset has created its group, and how many unsettled events it has skipped."""
+
+    is_new: bool
+    skipped: int
 
 
 def list_groups(origin: Origin, partition: int, group: str | None, timeout_us: int) -> Request:
@@ -61,6 +72,13 @@ def list_groups(origin: Origin, partition: int, group: str | None, timeout_us: i
         target=RequestTarget.LEADER,
         partition=partition,
     )
+
+
+def _list_unsettled(origin: Origin, partition: int, group: str, timeout_us: int) -> Request:
+    """Return a request for one group in a partition, with its unsettled ranges."""
+    request = list_groups(origin, partition, group, timeout_us)
+    request.make = lambda number, until_us: ListGroups(number, partition, origin.context, group, until_us, ANY_STREAM)
+    return request
 
 
 def list_parked(
@@ -186,18 +204,34 @@ class GroupAdmin:
             for each, (due, _, expired) in found.items()
         }
 
-    def reset(self, name: str, after: After | Now) -> Steps[bool]:
-        """Move a group's checkpoint in all partitions; create the group, and return True, if there is none."""
-        checked = arguments.check_group(name)
+    def reset(self, name: str, after: After | Now, *, skip: bool = True) -> Steps[bool]:
+        """Do what `move` does, warn of skipped events, and return whether the group was created."""
+        result = yield from self.move(name, after, skip=skip)
+        if result.skipped:
+            logger.warning("the reset of group %r has skipped %d unsettled events", name, result.skipped)
+        return result.is_new
+
+    def move(self, name: str, after: After | Now, *, skip: bool) -> Steps[ResetResult]:
+        """Move a group's checkpoint in all partitions. With `skip`, create the group if there is none.
+
+        Without `skip`, no checkpoint moves forward. Members can only advance one, so they may run meanwhile.
+        """
+        checked, skip = arguments.check_group(name), arguments.check_flag("skip", skip)
         old = self._calls.old_tokens(self._left_us / 1e6)
         start_position = self._calls.subscribe(old.convert("checkpoint", after), None, "", self._left_us / 1e6)
         yield from find_start(start_position, old)
-        listings = yield from self._list(checked)
+        targets = dict(start_position.positions())
+        listings = yield {each: _list_unsettled(self._origin, each, checked, self._left_us) for each in targets}
+        is_new = not any(listing.groups or listing.members for listing in listings.values())
+        if not skip:
+            if is_new:
+                raise _no_group(checked)
+            targets = {each: min(at, row.checkpoint) for each, at in targets.items() for row in listings[each].groups}
         yield {
-            partition: reset_group(self._origin, partition, checked, self._left_us, checkpoint=position)
-            for partition, position in start_position.positions().items()
+            each: reset_group(self._origin, each, checked, self._left_us, checkpoint=at) for each, at in targets.items()
         }
-        return not any(listing.groups or listing.members for listing in listings.values())
+        skipped = 0 if is_new else sum(_count_skipped(listings[each], at) for each, at in targets.items())
+        return ResetResult(is_new, skipped)
 
     def delete(self, name: str) -> Steps[None]:
         """Delete a group that has no members."""
@@ -273,12 +307,29 @@ class GroupAdmin:
         rows = {partition: row for partition, listing in listings.items() for row in listing.groups}
         members = [member for listing in listings.values() for member in listing.members]
         if not rows and not members:
-            raise InvalidArgument(f"the context has no group {name!r}: see `rewind group list`")
+            raise _no_group(name)
         return rows, members
 
     def _list(self, name: str | None) -> Steps[dict[int, GroupsAre]]:
         requests = {each: list_groups(self._origin, each, name, self._left_us) for each in self._calls.partitions}
         return dict((yield requests))
+
+
+def _no_group(name: str) -> InvalidArgument:
+    return InvalidArgument(f"the context has no group {name!r}: see `rewind group list`")
+
+
+def _count_skipped(listing: GroupsAre, position: int) -> int:
+    """Return how many events up to a position a group has not settled. Without a state there, it has settled none.
+
+    The positions of the events in a backlog are not known, so they all count once the oldest event is skipped.
+    """
+    if not listing.groups:
+        return position
+    row = listing.groups[0]
+    ranges = check_ranges(listing.unsettled[0]) if listing.unsettled else []
+    beyond = sum(max(0, last - max(first - 1, position)) for first, last in ranges)
+    return max(0, min(row.lag - beyond, position - row.checkpoint))
 
 
 def _status(name: str, rows: Mapping[int, GroupRow], members: list[MemberRow], heads: Mapping[int, int]) -> GroupStatus:

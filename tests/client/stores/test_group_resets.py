@@ -1,0 +1,99 @@
+"""A reset says how many unsettled events it skips, and without `skip` it skips none."""
+
+import json
+
+import pytest
+from waiting import until
+
+import rewind
+from rewind import NOW, NewEvent
+from rewind.cli import program
+
+STREAMS = [f"s-{number}" for number in range(8)]
+
+
+@pytest.fixture
+def store(fresh_memory):
+    with rewind.connect(fresh_memory.url) as store:
+        yield store
+
+
+@pytest.fixture
+def appended(store):
+    """Leave a group behind: `s-2` awaits its retry, and `s-6` and `s-7` came after its member had left."""
+    results = [store.append(stream, NewEvent("T", b"")) for stream in STREAMS[:6]]
+    with store.group("g") as group:
+        for each in [next(group) for _ in results]:
+            each.nack(retry_after=3600) if each.event.stream == "s-2" else each.ack()
+    return results + [store.append(stream, NewEvent("T", b"")) for stream in STREAMS[6:]]
+
+
+@pytest.fixture
+def reset(fresh_memory, capsys):
+    def run(*words, options=()):
+        assert program.run(["--servers", fresh_memory.url, *options, "group", "reset", "g", *words]) == 0
+        return capsys.readouterr().out
+
+    return run
+
+
+def delivered(store):
+    streams = set()
+    with store.group("g") as group:
+
+        def is_done():
+            streams.update(each.event.stream for each in group.poll(timeout=0.02) if each.ack())
+            return not store.group_status("g").lag
+
+        until(is_done)
+    return streams
+
+
+@pytest.mark.parametrize("last", [7, 3, 0])
+def test_a_reset_without_skipping_delivers_the_unsettled_events_and_all_after_its_time(store, appended, reset, last):
+    said = reset("--to", appended[last].time.isoformat(), "--no-skip")
+
+    streams = delivered(store)
+
+    assert "oldest unsettled event" in said
+    assert {"s-2", "s-6", "s-7", *STREAMS[last + 1 :]} <= streams
+    assert "s-0" not in streams
+
+
+@pytest.mark.parametrize(("last", "skipped"), [(7, 3), (6, 2), (5, 1), (2, 1), (1, 0)])
+def test_a_reset_says_how_many_unsettled_events_it_skips(store, appended, reset, last, skipped):
+    said = reset("--to", appended[last].time.isoformat(), options=["--json"])
+
+    assert json.loads(said)["skipped"] == skipped
+    assert delivered(store) == set(STREAMS[last + 1 :])
+
+
+@pytest.mark.usefixtures("appended")
+def test_the_command_prints_the_skipped_events_and_the_library_logs_them(store, reset, caplog):
+    said = reset("--to", "now")
+    store.reset_group("g", None)
+    store.reset_group("g", NOW, skip=False)
+    store.reset_group("g", NOW)
+
+    assert said == "group g resumes from now, and has skipped 3 unsettled events\n"
+    assert [each for each in caplog.messages if "skipped" in each] == [
+        "the reset of group 'g' has skipped 8 unsettled events"
+    ]
+
+
+def test_a_reset_without_skipping_keeps_the_events_that_have_queued_up_behind_a_failed_one(store):
+    store.append("blocked", [NewEvent("T", b"")] * 1500)
+    with store.group("g") as group:
+        next(group).nack(retry_after=3600)
+        group.poll(timeout=0.2)
+
+    store.reset_group("g", NOW, skip=False)
+
+    assert store.group_status("g").lag == 1500
+
+
+def test_a_reset_without_skipping_refuses_a_mistyped_name(store):
+    with pytest.raises(rewind.InvalidArgument, match="no group 'h'"):
+        store.reset_group("h", NOW, skip=False)
+
+    assert store.groups() == []

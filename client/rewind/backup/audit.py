@@ -16,7 +16,7 @@ from typing import Protocol
 from rewind.backup.runtime import BackupSteps, Progress, Runtime, wait
 from rewind.backup.summary import summarize
 from rewind.backup.verification import Verdict, Verifier, list_chains
-from rewind_cluster.backups.chains import Chain
+from rewind_cluster.backups.chains import Chain, describe_compacted
 from rewind_cluster.backups.errors import BackupError, NewerFormatError, UnreadableFolderError, WrongKeyError
 from rewind_cluster.backups.keys import BackupKey
 from rewind_cluster.backups.names import FileName
@@ -100,6 +100,7 @@ class Audit:
         """Try one cluster's chains as a restore does, newest first. Return None if one was pruned meanwhile."""
         time_us = until_us or (yield from wait(self._runtime.call(partial(self._newest_us, chains))))
         verifier = Verifier(self._runtime, self._repository, self._keys, self._output.warn)
+        compacted_us: list[int] = []
         for chain in reversed(chains):
             points = chain.points_covering(time_us)
             if not points and (chain.listed_until_us or 0) >= time_us:
@@ -117,10 +118,11 @@ class Audit:
                     header = yield from wait(self._runtime.call(partial(read_header, self._repository, point)))
                     if header.since_us <= time_us:
                         return True
-                    self._output.warn(
-                        f"chain {chain.name} has logs that were compacted at {shown_time(header.since_us)}"
-                    )
-        self._output.error(f"no intact chain of cluster {chains[0].cluster_id} covers {shown_time(time_us)}")
+                    compacted_us.append(header.since_us)
+        if compacted_us:
+            self._output.error(describe_compacted(chains, time_us, min(compacted_us)))
+        else:
+            self._output.error(f"no intact chain of cluster {chains[0].cluster_id} covers {shown_time(time_us)}")
         return False
 
     def _newest_us(self, chains: Sequence[Chain]) -> int:

@@ -15,6 +15,7 @@ from zlib import crc32
 from rewind_cluster.backups.errors import MissingFileError
 from rewind_cluster.backups.names import FileName, chain_start_us, split_path
 from rewind_cluster.backups.repository import StoredFile
+from rewind_cluster.util.formatting import shown_time
 
 
 class Chain:
@@ -114,6 +115,22 @@ class Chain:
         """Return the first reachable recovery point at or after a time, for each branch that has one."""
         later = self.reachable[bisect_left(self.reachable, time_us, key=attrgetter("time_us")) :]
         return [file for file in later if (parent := self.parent(file)) is None or parent.time_us < time_us]
+
+
+def point_before(chains: Iterable[Chain], time_us: int) -> int:
+    """Return the last reachable recovery point before a time, or 0."""
+    return max(
+        next((file.time_us for file in reversed(each.reachable) if file.time_us < time_us), 0) for each in chains
+    )
+
+
+def describe_compacted(chains: Iterable[Chain], until_us: int, since_us: int) -> str:
+    """Return the error's text for a time that lies before a compaction, but after the last backup before that."""
+    nearest = " or ".join(shown_time(time_us) for time_us in (point_before(chains, until_us), since_us) if time_us)
+    return (
+        f"no backup covers {shown_time(until_us)}, because the logs were compacted before they were backed up: "
+        f"the nearest that --until can have is {nearest}"
+    )
 
 
 def checksum_of_sizes(sizes: Iterable[int], previous: int = 0) -> int:

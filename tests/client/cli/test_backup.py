@@ -8,6 +8,7 @@ import subprocess
 import sys
 
 import pytest
+from waiting import until
 
 import rewind
 from rewind.cli import backup_work
@@ -98,7 +99,7 @@ def test_the_json_of_the_three_commands(cluster, backup, repository):
 def test_the_list_ends_with_the_command_that_restores_and_the_status_shows_the_same_time(
     cluster, backup, repository, key, capsys
 ):
-    until = backup("run", repository, "--backup-key", key)[1][0].split()[3].rstrip(":")
+    time = backup("run", repository, "--backup-key", key)[1][0].split()[3].rstrip(":")
 
     code, lines, _ = backup("list", repository)
     run(["--servers", cluster.url, "status"])
@@ -106,9 +107,9 @@ def test_the_list_ends_with_the_command_that_restores_and_the_status_shows_the_s
     assert code == 0
     assert shlex.split(lines[-1])[:9] == [
         *("rewind-node", "restore", str(repository), "--cluster", cluster.id),
-        *("--until", until, "--backup-key", "backup.key"),
+        *("--until", time, "--backup-key", "backup.key"),
     ]
-    assert f"backup: until {until}, " in capsys.readouterr().out
+    assert f"backup: until {time}, " in capsys.readouterr().out
 
 
 def test_verify_names_a_corrupt_file_and_the_next_run_starts_a_chain(backup, repository):
@@ -280,6 +281,24 @@ def test_unrelated_files_fail_only_a_purge_that_does_not_ignore_them(backup, rep
 
     assert (code, len(warnings)) == (0, 2)
     assert [backup("purge", repository, *ignored[:count])[0] for count in (1, 2)] == [1, 0]
+
+
+@pytest.mark.slow
+def test_verify_names_the_nearest_times_of_one_that_a_compaction_has_removed(cluster, backup, repository, monkeypatch):
+    monkeypatch.setattr("rewind_node.partition.data_leader.SNAPSHOT_INTERVAL_US", 50_000)
+    monkeypatch.setattr("rewind_node.maintenance.defragmenter.DELAY_US", 0)
+    earlier = backup("run", repository, "--json")[1][0]["until"]
+    with rewind.connect(cluster.url) as store:
+        time = store.append("mistake", rewind.NewEvent("Placed", b"{}")).time.isoformat()
+        store.delete_stream("mistake")
+        until(lambda: not store.deletions().waiting)
+    backup("run", repository)
+
+    code, _, errors = backup("verify", repository, "--until", time)
+
+    nearest = errors[-1].partition("the nearest that --until can have is ")[2].split(" or ")
+    assert (code, nearest[0], len(nearest)) == (1, earlier, 2)
+    assert [backup("verify", repository, "--until", each)[0] for each in nearest] == [0, 0]
 
 
 def test_verify_can_be_limited_to_what_a_restore_would_use(backup, repository):

@@ -12,7 +12,7 @@ folder cannot be listed.
 from collections.abc import Collection
 from contextlib import suppress
 
-from rewind_cluster.backups.chains import Chain, chains_in
+from rewind_cluster.backups.chains import Chain, chains_in, point_before
 from rewind_cluster.backups.errors import (
     DamagedFileError,
     NewerFormatError,
@@ -82,15 +82,8 @@ class Catalog:
     def last_interval_us(self) -> int:
         """The time between the last two recovery points, or 0 if there is only one."""
         newest_us = self.newest_us
-        earlier_us = self.point_before(newest_us)
+        earlier_us = point_before(self.chains, newest_us)
         return newest_us - earlier_us if earlier_us else 0
-
-    def point_before(self, time_us: int) -> int:
-        """Return the last reachable recovery point before a time, or 0."""
-        return max(
-            next((file.time_us for file in reversed(chain.reachable) if file.time_us < time_us), 0)
-            for chain in self.chains
-        )
 
     @property
     def newest_us(self) -> int:

@@ -1,4 +1,5 @@
 // A small service on Rewind's HTTP gateway, with commands, a read model and a worker. See ../README.md.
+using System.Runtime.InteropServices;
 using System.Text;
 using System.Text.Json;
 using Rewind;
@@ -80,8 +81,29 @@ static class Bank
     }
 
     /// <summary>Writes a line for each event, in place of a mail. Its stream and version identify a repeated one.</summary>
-    static Task WorkAsync(Gateway gateway, string group, string path) => gateway.ConsumeAsync(
-        group, Prefix, each => WriteAsync(path, FileMode.Append, $"{each.Stream} {each.Version} {Change(each)}\n"));
+    static async Task WorkAsync(Gateway gateway, string group, string path, string after)
+    {
+        using var stopping = new CancellationTokenSource();
+        using var interrupt = PosixSignalRegistration.Create(PosixSignal.SIGINT, Stop);
+        using var termination = PosixSignalRegistration.Create(PosixSignal.SIGTERM, Stop);
+        try
+        {
+            await gateway.ConsumeAsync(group, Prefix, after, WriteLetterAsync, stopping.Token);
+        }
+        catch (OperationCanceledException) when (stopping.IsCancellationRequested)
+        {
+            // The answers are sent.
+        }
+
+        Task WriteLetterAsync(Event each) =>
+            WriteAsync(path, FileMode.Append, $"{each.Stream} {each.Version} {Change(each)}\n");
+
+        void Stop(PosixSignalContext signal)
+        {
+            signal.Cancel = true;
+            stopping.Cancel();
+        }
+    }
 
     static async Task WriteAsync(string path, FileMode mode, string text)
     {
@@ -102,8 +124,9 @@ static class Bank
             {
                 ["execute"] => ExecuteInputAsync(gateway),
                 ["project", var path] => ProjectAsync(gateway, path),
-                ["work", var group, var path] => WorkAsync(gateway, group, path),
-                _ => throw new ArgumentException("usage: bank execute | project FILE | work GROUP FILE"),
+                ["work", var group, var path] => WorkAsync(gateway, group, path, "now"),
+                ["work", var group, var path, var after] => WorkAsync(gateway, group, path, after),
+                _ => throw new ArgumentException("usage: bank execute | project FILE | work GROUP FILE [AFTER]"),
             });
             return 0;
         }

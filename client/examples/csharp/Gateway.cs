@@ -45,6 +45,9 @@ class Gateway(string url, string key, string context)
     // This is longer than the gateway's --timeout, a poll's wait, and the pause between heartbeats.
     static readonly TimeSpan SilenceMax = TimeSpan.FromSeconds(30);
 
+    // A worker that stops tries for this long to send its last answers.
+    static readonly TimeSpan StopMax = TimeSpan.FromSeconds(10);
+
     // A redirection would turn a POST into a GET.
     static readonly HttpClient Client = new(new SocketsHttpHandler { AllowAutoRedirect = false });
 
@@ -139,32 +142,61 @@ class Gateway(string url, string key, string context)
         }, token);
 
     /// <summary>
-    /// Works in a group, through any outage. Each event is handled at least once. If handle throws, the event comes
-    /// again after a pause. After five attempts it is parked until <c>rewind group replay</c>.
+    /// Works in a group, through any outage, until token is cancelled. Each event is handled at least once. If handle
+    /// throws, the event comes again after 2, 4, 8 ... 300 s. After 20 attempts, which take about an hour, it is parked
+    /// until <c>rewind group replay</c>.
+    /// A new group starts at after: "now" for a mailer, or "start" for all of history. An existing group ignores it.
+    /// At a cancellation, it finishes the current event and sends its answers, so that no handled event comes again.
     /// </summary>
-    public async Task ConsumeAsync(string group, string prefix, Func<Event, Task> handle, CancellationToken token = default)
+    public async Task ConsumeAsync(
+        string group, string prefix, string after, Func<Event, Task> handle, CancellationToken token = default)
     {
+        var query = new Query { ["group"] = group, ["prefix"] = prefix, ["after"] = after, ["max_attempts"] = "20" };
         // The lease is in seconds, and must suffice for all events of a page.
-        var query = new Query { ["group"] = group, ["prefix"] = prefix, ["limit"] = "10", ["lease"] = "30" };
-        List<object> ack = [], nack = [];
-        while (true)
+        (query["limit"], query["lease"]) = ("10", "30");
+        List<object> ack = [], nack = [], release = [];
+        try
         {
-            var page = await CallAsync<Page>("poll", query, new { ack, nack }, token);
-            if (page.Seen != "") query["seen"] = page.Seen;
-            (ack, nack) = ([], []);
-            foreach (var each in page.Events)
+            while (true)
             {
-                try
+                token.ThrowIfCancellationRequested();
+                var page = await CallAsync<Page>("poll", query, new { ack, nack, release }, token);
+                if (page.Seen != "") query["seen"] = page.Seen;
+                (ack, nack) = ([], []);
+                foreach (var each in page.Events)
                 {
-                    if (ShouldDeliver(each)) await handle(each);
-                    ack.Add(each.Receipt);
-                }
-                catch (Exception error)
-                {
-                    Console.Error.WriteLine($"attempt {each.Attempt} failed: {error.Message}");
-                    nack.Add(new { each.Receipt, RetryAfter = 2 * each.Attempt });
+                    if (token.IsCancellationRequested)
+                    {
+                        release.Add(each.Receipt);
+                        continue;
+                    }
+                    try
+                    {
+                        if (ShouldDeliver(each)) await handle(each);
+                        ack.Add(each.Receipt);
+                    }
+                    catch (Exception error)
+                    {
+                        Console.Error.WriteLine($"attempt {each.Attempt} failed: {error.Message}");
+                        nack.Add(new { each.Receipt, RetryAfter = (int)Math.Min(Math.Pow(2, each.Attempt), 300) });
+                    }
                 }
             }
+        }
+        catch (OperationCanceledException) when (ack.Count + nack.Count + release.Count > 0)
+        {
+            // The answers may not have arrived, and sending them twice does no harm.
+            using var deadline = new CancellationTokenSource(StopMax);
+            query["limit"] = "0";
+            try
+            {
+                await CallAsync<Page>("poll", query, new { ack, nack, release }, deadline.Token);
+            }
+            catch (OperationCanceledException error)
+            {
+                throw new TimeoutException("the last answers were not accepted, so handled events may come again", error);
+            }
+            throw;
         }
     }
 

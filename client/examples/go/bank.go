@@ -11,8 +11,10 @@ import (
 	"log"
 	"math"
 	"os"
+	"os/signal"
 	"strconv"
 	"strings"
+	"syscall"
 	"time"
 )
 
@@ -128,14 +130,20 @@ func project(ctx context.Context, gateway Gateway, path string) error {
 }
 
 // work writes a line for each event, in place of a mail. Its stream and version identify a repeated one.
-func work(ctx context.Context, gateway Gateway, group, path string) error {
-	return gateway.Consume(ctx, group, prefix, func(event Event) error {
+func work(ctx context.Context, gateway Gateway, group, path, after string) error {
+	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	err := gateway.Consume(ctx, group, prefix, after, func(event Event) error {
 		added, err := change(event)
 		if err != nil {
 			return err
 		}
 		return write(path, os.O_APPEND, fmt.Appendln(nil, event.Stream, event.Version, added))
 	})
+	if errors.Is(err, context.Canceled) {
+		return nil
+	}
+	return err
 }
 
 func write(path string, mode int, content []byte) error {
@@ -160,9 +168,11 @@ func main() {
 	case len(args) == 2 && args[0] == "project":
 		err = project(ctx, gateway, args[1])
 	case len(args) == 3 && args[0] == "work":
-		err = work(ctx, gateway, args[1], args[2])
+		err = work(ctx, gateway, args[1], args[2], "now")
+	case len(args) == 4 && args[0] == "work":
+		err = work(ctx, gateway, args[1], args[2], args[3])
 	default:
-		err = errors.New("usage: bank execute | project FILE | work GROUP FILE")
+		err = errors.New("usage: bank execute | project FILE | work GROUP FILE [AFTER]")
 	}
 	if err != nil {
 		log.Fatal(err)

@@ -23,6 +23,9 @@ import (
 // silenceMax is longer than the gateway's --timeout, a poll's wait, and the pause between heartbeats.
 const silenceMax = 30 * time.Second
 
+// stopMax is how long a worker that stops tries to send its last answers.
+const stopMax = 10 * time.Second
+
 // The client has no Timeout, which would also end a subscription. A redirection would turn a POST into a GET.
 var client = &http.Client{CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }}
 
@@ -184,30 +187,50 @@ func (g Gateway) follow(ctx context.Context, query url.Values, onPage func(page)
 	}
 }
 
-// Consume works in a group, through any outage. Each event is handled at least once. If handle fails, the event
-// comes again after a pause. After five attempts it is parked until `rewind group replay`.
-func (g Gateway) Consume(ctx context.Context, group, prefix string, handle func(Event) error) error {
+// Consume works in a group, through any outage, until ctx ends. Each event is handled at least once. If handle fails,
+// the event comes again after 2, 4, 8 ... 300 s. After 20 attempts, which take about an hour, it is parked until
+// `rewind group replay`.
+//
+// A new group starts at after: "now" for a mailer, or "start" for all of history. An existing group ignores it.
+// When ctx ends, Consume finishes the current event and sends its answers, so that no handled event comes again.
+func (g Gateway) Consume(ctx context.Context, group, prefix, after string, handle func(Event) error) error {
 	// The lease is in seconds, and must suffice for all events of a page.
-	query := url.Values{"group": {group}, "prefix": {prefix}, "limit": {"10"}, "lease": {"30"}}
-	var ack, nack []any
-	for {
-		polled, err := g.call(ctx, "poll", query, map[string]any{"ack": ack, "nack": nack})
-		if err != nil {
+	query := url.Values{
+		"group": {group}, "prefix": {prefix}, "after": {after}, "limit": {"10"}, "lease": {"30"}, "max_attempts": {"20"},
+	}
+	answers := map[string][]any{}
+	for ctx.Err() == nil {
+		polled, err := g.call(ctx, "poll", query, answers)
+		if err != nil && ctx.Err() != nil {
+			break // The answers may not have arrived, and sending them twice does no harm.
+		} else if err != nil {
 			return err
 		}
 		if polled.Seen != "" {
 			query.Set("seen", polled.Seen)
 		}
-		ack, nack = nil, nil
+		clear(answers)
 		for _, event := range polled.Events {
-			if err := deliver(event, handle); err != nil {
+			if ctx.Err() != nil {
+				answers["release"] = append(answers["release"], event.Receipt)
+			} else if err := deliver(event, handle); err != nil {
 				log.Printf("attempt %d failed: %v", event.Attempt, err)
-				nack = append(nack, map[string]any{"receipt": event.Receipt, "retry_after": 2 * event.Attempt})
+				nack := map[string]any{"receipt": event.Receipt, "retry_after": min(1<<min(event.Attempt, 9), 300)}
+				answers["nack"] = append(answers["nack"], nack)
 			} else {
-				ack = append(ack, event.Receipt)
+				answers["ack"] = append(answers["ack"], event.Receipt)
 			}
 		}
 	}
+	if len(answers) > 0 {
+		last, cancel := context.WithTimeout(context.WithoutCancel(ctx), stopMax)
+		defer cancel()
+		query.Set("limit", "0")
+		if _, err := g.call(last, "poll", query, answers); err != nil {
+			return fmt.Errorf("handled events may come again: %v", err)
+		}
+	}
+	return ctx.Err()
 }
 
 // deliver skips Rewind's own events, which are tombstones and timers, and refuses erased ones.

@@ -118,14 +118,31 @@ public final class Bank {
    * Writes a line for each event, in place of a mail. Its stream and version identify a repeated
    * one.
    */
-  static void work(Gateway gateway, String group, Path path) throws Exception {
-    gateway.consume(
-        group,
-        PREFIX,
-        event -> {
-          var line = event.stream() + " " + event.version() + " " + change(event) + "\n";
-          Files.writeString(path, line, CREATE, APPEND, SYNC);
-        });
+  static void work(Gateway gateway, String group, Path path, String after) throws Exception {
+    var worker = Thread.currentThread();
+    Runtime.getRuntime().addShutdownHook(new Thread(() -> stop(worker)));
+    try {
+      gateway.consume(
+          group,
+          PREFIX,
+          after,
+          event -> {
+            var line = event.stream() + " " + event.version() + " " + change(event) + "\n";
+            Files.writeString(path, line, CREATE, APPEND, SYNC);
+          });
+    } catch (InterruptedException stopped) {
+      // Ctrl-C or SIGTERM is ending the program.
+    }
+  }
+
+  /** Interrupts a worker, and keeps the program alive until its answers are sent. */
+  private static void stop(Thread worker) {
+    worker.interrupt();
+    try {
+      worker.join();
+    } catch (InterruptedException error) {
+      Thread.currentThread().interrupt();
+    }
   }
 
   private static String setting(String name, String otherwise) {
@@ -142,10 +159,10 @@ public final class Bank {
       executeInput(gateway);
     } else if (args.length == 2 && args[0].equals("project")) {
       project(gateway, Path.of(args[1]));
-    } else if (args.length == 3 && args[0].equals("work")) {
-      work(gateway, args[1], Path.of(args[2]));
+    } else if ((args.length == 3 || args.length == 4) && args[0].equals("work")) {
+      work(gateway, args[1], Path.of(args[2]), args.length == 4 ? args[3] : "now");
     } else {
-      System.err.println("usage: bank execute | project FILE | work GROUP FILE");
+      System.err.println("usage: bank execute | project FILE | work GROUP FILE [AFTER]");
       System.exit(1);
     }
   }

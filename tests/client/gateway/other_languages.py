@@ -8,6 +8,7 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from itertools import count
 from select import select
+from signal import SIGTERM
 from urllib.parse import urlsplit
 
 import pytest
@@ -98,7 +99,9 @@ class Load:
         for language, lines in self._sent.items():
             self._parts[language, "execute"] = self._run(language, "execute", lines=lines)
             self._parts[language, "project"] = self._run(language, "project", self._folder / f"{language}.json")
-            self._parts[language, "work"] = self._run(language, "work", language, self._folder / f"{language}.txt")
+            self._parts[language, "work"] = self._run(
+                language, "work", language, self._folder / f"{language}.txt", "start"
+            )
 
     def during(self, fault):
         """Cause a fault amid a round of commands, and wait for their answers."""
@@ -231,7 +234,10 @@ def test_each_part_refuses_erased_and_unknown_events(run, store, tmp_path, langu
     for name, reason in (reasons | {"deleted": "EventsDeleted", "imported": "were deleted"}).items():
         bank = run(language, "execute", lines=[f"1 deposit {name} 1"])
         assert (bank.wait(), reason in bank.errors) == (1, True), bank.errors
-    projection, worker = run(language, "project", tmp_path / "model"), run(language, "work", "g", tmp_path / "letters")
+    projection, worker = (
+        run(language, "project", tmp_path / "model"),
+        run(language, "work", "g", tmp_path / "letters", "start"),
+    )
 
     assert (projection.wait(), any(each in projection.errors for each in reasons.values())) == (1, True)
     until(lambda: all(each in worker.errors for each in reasons.values()), "the worker has refused all three")
@@ -247,11 +253,35 @@ def test_a_failed_handler_is_retried_and_a_failed_commit_is_not(run, store, sett
     folder = tmp_path / "missing"
 
     assert run(language, "project", folder / "model").wait() == 1
-    run(language, "work", "g", folder / "letters")
+    run(language, "work", "g", folder / "letters", "start")
     until(lambda: b'"retry_after":2' in b"".join(sent), "the worker has sent a nack")
     folder.mkdir()
 
     until(lambda: lines_in(folder / "letters") == ["account-a 1 1"], "the event has come again")
+
+
+@each_language
+def test_a_new_group_gets_no_old_event_and_a_stop_repeats_none(run, store, tmp_path, language):
+    streams, letters = [f"account-{number}" for number in range(300)], tmp_path / "letters"
+    store.append("account-old", deposit())
+    worker = run(language, "work", "g", letters)
+    until(
+        lambda: [len(each.partitions) for each in store.groups()] == [len(store._calls.partitions)],
+        "the group has started in all partitions",
+    )
+    worker.process.terminate()  # It is waiting for a page.
+    worker.wait()
+    for stream in streams:
+        store.append(stream, deposit())
+
+    while len(handled := lines_in(letters)) < len(streams):
+        worker = run(language, "work", "g", letters)
+        until(lambda: len(lines_in(letters)) >= min(len(handled) + 60, len(streams)))
+        worker.process.terminate()
+        assert worker.wait() == (128 + SIGTERM if language == "java" else 0), worker.errors
+        until(lambda: store.group_status("g").lag == len(streams) - len(lines_in(letters)), "all are answered")
+
+    assert sorted(lines_in(letters)) == sorted(f"{stream} 1 1" for stream in streams)
 
 
 @each_language
@@ -292,7 +322,7 @@ def test_restarted_read_models_and_running_workers_notice_lost_events(run, setti
     settings.update(GATEWAY=gateway.url(), GATEWAY_CONTEXT="")
     take_snapshot(cluster, *cluster.nodes)
     assert run("go", "execute", lines=["1 deposit a 1"]).wait() == 0
-    workers = [run(each, "work", each, tmp_path / f"{each}.txt") for each in LANGUAGES]
+    workers = [run(each, "work", each, tmp_path / f"{each}.txt", "start") for each in LANGUAGES]
     projections = [run(each, "project", tmp_path / each) for each in LANGUAGES]
     until(
         lambda: all(balances_in(tmp_path / each) and lines_in(tmp_path / f"{each}.txt") for each in LANGUAGES),

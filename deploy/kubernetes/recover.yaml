@@ -2,6 +2,9 @@
 # docs/operate/recovery.md explains the options. Set `image:` and `command:` below, and list all pods in REWIND_SEEDS.
 # After a rollback, give --snapshot-time and a quoted time in place of --lost, and delete no claim.
 #
+# First scale your applications to zero, and suspend whatever would scale them up again. Otherwise their effects run as
+# soon as the cluster is back.
+#
 # HERE rewind-0 HAS SURVIVED. If it is another pod, change the names in the commands and in --lost: deleting the
 # survivor's claim destroys the last copy. Take the cluster's ID from the first line of the status, which needs no
 # majority. Then stop all pods, and delete the claims of the lost volumes. A pod on a machine that is off for good
@@ -20,8 +23,8 @@
 #     kubectl scale statefulset/rewind --replicas 3
 #     kubectl logs rewind-0 --container recover --follow
 #
-# Before the second of these commands, do the steps under "Afterwards" in docs/operate/recovery.md: removed users may be
-# valid again, and the status may ask for a backup.
+# Before the second of these commands, go on with step 6 of the list in docs/operate/recovery.md, which also says when to
+# start the applications: removed users may be valid again, and the status may ask for a backup.
 #
 #     kubectl wait statefulset/rewind --for=jsonpath={.status.readyReplicas}=3 --timeout=24h
 #     kubectl exec rewind-0 -- rewind status --wait

@@ -18,6 +18,8 @@ from typing import NamedTuple
 
 from rewind.arguments import Consistency, check_until
 from rewind.blocking.store import Store
+from rewind.calls.seen_events import find_seen
+from rewind.calls.steps import run_steps
 from rewind.cli.transfer.partition_reads import read_partition
 from rewind.core.base.request_types import FRESH
 from rewind.core.base.requests import Request
@@ -56,7 +58,9 @@ def spans_of(store: Store, stream: str | None, after: datetime | None, end: date
             request.accept = lambda message, _: Bound(message.due)
         else:
             request = seek_time(check_until(time), calls.origin, partition, FRESH, calls.timeout_us)
-            request.accept = lambda message, _: Bound(message.after, message.is_exact)
+            request.accept = lambda message, _: Bound(
+                message.after, message.is_exact or message.after >= message.position
+            )
         return request
 
     starts = engine.execute_all({each: seek(each, after) for each in partitions})
@@ -65,6 +69,10 @@ def spans_of(store: Store, stream: str | None, after: datetime | None, end: date
         ends = {each: Bound(positions.get(each, 0)) for each in partitions}
     else:
         ends = engine.execute_all({each: seek(each, end) for each in partitions})
+        # Nodes before 0.11.0 call no position exact. It is, if the next event still exists.
+        following = {each: bound.position + 1 for each, bound in ends.items() if not bound.is_exact}
+        for each in run_steps(find_seen(calls.origin, following, calls.timeout_us), engine):
+            ends[each] = Bound(ends[each].position)
     return [Span(each, starts[each], ends[each]) for each in partitions if starts[each].position <= ends[each].position]
 
 

@@ -55,10 +55,11 @@ logger = logging.getLogger("rewind.client")
 
 
 class ResetResult(NamedTuple):
-    """Whether a reset has created its group, and how many unsettled events it has skipped."""
+    """Whether a reset has created its group, how many unsettled events it has skipped, and the partitions left out."""
 
     is_new: bool
     skipped: int
+    unstarted: list[int]
 
 
 def list_groups(origin: Origin, partition: int, group: str | None, timeout_us: int) -> Request:
@@ -231,7 +232,7 @@ class GroupAdmin:
             each: reset_group(self._origin, each, checked, self._left_us, checkpoint=at) for each, at in targets.items()
         }
         skipped = 0 if is_new else sum(_count_skipped(listings[each], at) for each, at in targets.items())
-        return ResetResult(is_new, skipped)
+        return ResetResult(is_new, skipped, sorted(listings.keys() - targets.keys()))
 
     def delete(self, name: str) -> Steps[None]:
         """Delete a group that has no members."""

@@ -7,6 +7,7 @@ from waiting import until
 
 import rewind
 from rewind import NOW, NewEvent
+from rewind.calls.group_admin import delete_group
 from rewind.cli import program
 
 STREAMS = [f"s-{number}" for number in range(8)]
@@ -90,6 +91,18 @@ def test_a_reset_without_skipping_keeps_the_events_that_have_queued_up_behind_a_
     store.reset_group("g", NOW, skip=False)
 
     assert store.group_status("g").lag == 1500
+
+
+def test_a_reset_without_skipping_leaves_a_partition_that_the_group_has_not_started_on(store, reset):
+    for stream in STREAMS:
+        store.append(stream, NewEvent("T", b""))
+    store.reset_group("g", None)
+    store._engine.execute(delete_group(store._calls.origin, 1, "g", store._calls.timeout_us))
+
+    said = reset("--to", "now", "--no-skip")
+
+    assert "has not started on partition 1," in said
+    assert delivered(store) == set(STREAMS)
 
 
 def test_a_reset_without_skipping_refuses_a_mistyped_name(store):

@@ -286,12 +286,11 @@ def test_unrelated_files_fail_only_a_purge_that_does_not_ignore_them(backup, rep
 @pytest.mark.slow
 def test_verify_names_the_nearest_times_of_one_that_a_compaction_has_removed(cluster, backup, repository, monkeypatch):
     monkeypatch.setattr("rewind_node.partition.data_leader.SNAPSHOT_INTERVAL_US", 50_000)
-    monkeypatch.setattr("rewind_node.maintenance.defragmenter.DELAY_US", 0)
     earlier = backup("run", repository, "--json")[1][0]["until"]
     with rewind.connect(cluster.url) as store:
         time = store.append("mistake", rewind.NewEvent("Placed", b"{}")).time.isoformat()
         store.delete_stream("mistake")
-        until(lambda: not store.deletions().waiting)
+        until(lambda: all(each.stage == "defrag" for each in store.deletions().waiting))
     backup("run", repository)
 
     code, _, errors = backup("verify", repository, "--until", time)

@@ -1,6 +1,8 @@
 """Pools of threads and of tasks, which run jobs in the order of their submission. One caller drives a pool.
 
-After a job has failed, no further job begins, and `wait` raises that failure.
+After a job has failed, no further job begins, and `wait` raises that failure. A job that returns True has caught a
+failure of the application's code. That may have left a `threading.local` unusable, such as a session of SQLAlchemy, so
+the job's thread runs no other.
 """
 
 import asyncio
@@ -46,17 +48,32 @@ class Threads:
         thread.start()
 
     def _serve(self) -> None:
-        while job := self._next_job():
-            try:
-                contextvars.Context().run(self._run, job())  # One job's variables must not reach the next.
+        must_end = False
+        while not must_end and (job := self._next_job()):
+            try:  # One job's variables must not reach the next.
+                must_end = contextvars.Context().run(self._run, job()) is True
             except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
                 self._error = self._error or error
             del job  # An idle thread must not keep an event.
             with self._changed:
                 self._pending -= 1
                 self._running -= 1
+                if must_end and not self._is_closed:
+                    self._replace_thread()
                 if self._pending <= self._awaited or self._error or self._is_closed:
                     self._changed.notify_all()
+
+    def _replace_thread(self) -> None:
+        """Remove the current thread, and start another if a job needs one. Call it with the lock held."""
+        self._threads.remove(threading.current_thread())
+        if len(self._threads) < self._pending:
+            thread = threading.Thread(target=self._serve, name="rewind-app")
+            try:
+                thread.start()
+            except RuntimeError as error:  # Otherwise `wait` would wait for a job that no thread takes.
+                self._error = self._error or error
+            else:
+                self._threads.add(thread)
 
     def _next_job(self) -> Job | None:
         while True:

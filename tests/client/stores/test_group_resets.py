@@ -1,5 +1,6 @@
 """A reset says how many unsettled events it skips, and without `skip` it skips none."""
 
+import asyncio
 import json
 
 import pytest
@@ -110,3 +111,14 @@ def test_a_reset_without_skipping_refuses_a_mistyped_name(store):
         store.reset_group("h", NOW, skip=False)
 
     assert store.groups() == []
+
+
+@pytest.mark.usefixtures("appended")
+def test_with_asyncio_a_reset_can_skip_nothing_too(store, fresh_memory):
+    async def reset():
+        async with rewind.connect_async(fresh_memory.url) as other:
+            await other.reset_group("g", NOW, skip=False)
+
+    asyncio.run(reset())
+
+    assert {"s-2", "s-6", "s-7"} <= delivered(store)

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from rewind_node.partition.replica import Replica
 
 NOBODY = (0, "")
+USUAL_CHANGES_MAX = 3  # in one term: its leader is found, lost, and found again
 
 
 class Change(NamedTuple):
@@ -22,6 +23,7 @@ class Change(NamedTuple):
     term_before: int
     leader_before: str
     is_another: bool  # whether the leader differs from the last known one
+    is_flapping: bool  # whether this node keeps losing and finding the leader of this term, which is not worth logging
 
 
 class Leaders:
@@ -33,6 +35,7 @@ class Leaders:
         # the same, the caller can skip `record`, because a term has one leader and a replica never changes its node.
         self.seen: dict[int, tuple[int, ReplicaId]] = {}
         self._latest: dict[int, str] = {}  # the last known leader, kept while there is none
+        self._changes: dict[int, int] = {}  # how often the known leader has changed in the current term
 
     def of(self, partition: int) -> tuple[int, str]:
         """Return term and leader of a partition."""
@@ -57,4 +60,6 @@ class Leaders:
         is_another = leader != "" and self._latest.get(partition, leader) != leader
         if leader:
             self._latest[partition] = leader
-        return Change(partition, raft.term, leader, *before, is_another)
+        earlier = self._changes.get(partition, 0) if raft.term == before[0] else 0
+        self._changes[partition] = changes = earlier + bool(leader or earlier)
+        return Change(partition, raft.term, leader, *before, is_another, changes > USUAL_CHANGES_MAX)

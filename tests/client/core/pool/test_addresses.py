@@ -225,3 +225,49 @@ def test_a_recovered_cluster_ends_a_running_client_unless_its_own_still_answers(
     lab.run(append)
 
     assert type(append.error) is (ProtocolError if others_are_lost else type(None))
+
+
+def misled(lab: Any) -> set[str]:
+    """Return the addresses that the core wants looked up again in the next ten seconds."""
+    found, take = set(), lab.core.take
+
+    def recording(now_us: int) -> Any:
+        found.update((work := take(now_us)).misled)
+        return work
+
+    lab.core.take = recording
+    lab.advance(10_000_000)
+    del lab.core.take
+    return found
+
+
+def test_only_the_name_at_which_another_node_answers_for_a_missing_one_is_looked_up(
+    make_lab: Callable[..., Any],
+) -> None:
+    lab = make_lab(seeds=3).connect()
+    first, second, third = lab.cluster.nodes
+    while_well = misled(lab)
+    lab.crash(third)
+    while_one_is_down = misled(lab)
+
+    lab.drop(first)
+    lab.at[first.address] = second
+
+    assert (while_well, while_one_is_down, misled(lab)) == (set(), set(), {first.address})
+
+
+def test_a_seed_that_has_led_to_the_wrong_node_is_looked_up_and_the_only_way_to_a_node_is_not(
+    make_lab: Callable[..., Any],
+) -> None:
+    lab = make_lab(seeds=PUBLISHED)
+    first, second, third = lab.cluster.nodes
+    lab.at = dict(zip(PUBLISHED, (second, second, third), strict=True))
+    lab.connect()
+    doubted = misled(lab)
+
+    lab.drop(second)
+    lab.at[PUBLISHED[0]] = first
+
+    assert len(doubted) == 1
+    assert doubted < set(PUBLISHED[:2])
+    assert append_to_all_partitions(lab) == [None] * 4

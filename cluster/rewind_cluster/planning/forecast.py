@@ -60,7 +60,7 @@ class Forecast:
             for partition in self._affected
         }
         return {
-            partition: self._after.nodes[new[0]].name
+            partition: self._after.nodes[self._after.leader_order(partition)[0]].name
             for partition, (old, new) in placements.items()
             if new[0] != old[0] and set(new) == set(old) and partition not in self._after.without_majority
         }

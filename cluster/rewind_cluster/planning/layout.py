@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import Change, NodeState, PlacementChange, SettingChange, StateChange
 from rewind_cluster.planning.failure_domains import FailureDomains
+from rewind_cluster.planning.lead_label import has_no_lead_label, leader_candidates
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.quorum import majority
 
@@ -157,6 +158,15 @@ class Layout:
         self.incoming.clear()
         self.copies_in.clear()
         self.copies_out.clear()
+
+    def leader_order(self, partition: int) -> tuple[str, ...]:
+        """Return a partition's nodes, the preferred leader first, without those that their label keeps from leading."""
+        nodes = self.placements[partition]
+        unlabelled = tuple(node for node in nodes if not has_no_lead_label(self.nodes.get(node)))
+        if len(unlabelled) == len(nodes):
+            return nodes
+        candidates = leader_candidates(nodes, self.nodes, self.states.__getitem__)
+        return nodes if set(unlabelled).isdisjoint(candidates) else unlabelled
 
     def source(self, partition: int) -> str:
         """Return the node that a partition is copied from: the first responsive one in order of leader preference."""

@@ -24,7 +24,10 @@ def unsettled(world: World) -> Iterator[str]:
         yield f"the cluster has level {cluster_map.level}"
     yield from _nodes_left(world, cluster_map)
     yield from _members_left(world, cluster_map)
-    yield from _uneven_leads(world, cluster_map)
+    if labelled := {host.node_id for host in world.hosts if host.labels.get("lead") == "no"} & cluster_map.nodes.keys():
+        yield from _unwanted_leads(world, labelled)
+    if labelled in (set(), cluster_map.nodes.keys()):
+        yield from _uneven_leads(world, cluster_map)
     yield from _unspread(world, cluster_map)
     yield from _unsafe_machines(world, cluster_map)
 
@@ -110,6 +113,15 @@ def _unsafe_machines(world: World, cluster_map: ClusterMap) -> Iterator[str]:
         for host in world.hosts:
             if host.node is not None and not any(risk in line for line in status(host.node.state)["notes"]):
                 yield f"{host.name} does not say that {risk} of partition {partition}"
+
+
+def _unwanted_leads(world: World, labelled: set[str]) -> Iterator[str]:
+    """Yield the partitions, 0 included, that a node with the label `lead=no` leads although another voter lacks it."""
+    for partition in range(world.shape.partitions + 1):
+        if (leader := world.leader(partition)) is not None and leader.node_id in labelled:
+            membership = world.replica(leader, partition).raft.membership
+            if any(membership.members[voter].node not in labelled for voter in membership.voters):
+                yield f"{leader.name} has the label lead=no, and leads partition {partition}"
 
 
 def _uneven_leads(world: World, cluster_map: ClusterMap) -> Iterator[str]:

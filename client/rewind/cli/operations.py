@@ -13,7 +13,7 @@ from rich.console import Group
 from rich.live import Live
 from rich.text import Text
 
-from rewind.cli.cluster_operator import ClusterOperator, Operation, OperationPlan, Status
+from rewind.cli.cluster_operator import ClusterOperator, Operation, OperationPlan, Status, cut_off_warning
 from rewind.cli.options import Options, pass_options, print_json, wait_options
 from rewind.cli.output import escape_text
 from rewind.cli.terminal import EscapingConsole
@@ -45,6 +45,14 @@ def operate(options: Options, request: Operation, until: Until, *, dry_run: bool
         if dry_run or wait_s is None:
             return 0
         return _wait(operator, request, plan.result["map_index"], until, wait_s)
+
+
+def listed_status(operator: ClusterOperator) -> Status:
+    """Return the status for a command that lists a part of it, and warn if it is only a cut-off node's view."""
+    status = operator.health()
+    if status["cut_off"]:
+        click.echo(escape_text(f"rewind: {cut_off_warning(status)}"), err=True)
+    return status
 
 
 def _print_plan(options: Options, request: Operation, plan: OperationPlan, *, dry_run: bool, hint: bool) -> None:
@@ -79,7 +87,7 @@ def _wait(operator: ClusterOperator, request: Operation, map_index: int, until: 
             while True:
                 status = _status(operator, deadline_s - time.monotonic())
                 if status is not None and status["map_index"] >= map_index:
-                    if until(status):
+                    if not status["cut_off"] and until(status):  # Such a node sees no leaders, wherever they are.
                         break
                     lines = [Text(escape_text(f"work: {line}")) for line in status["work"]]
                     if console.is_terminal:
@@ -111,7 +119,7 @@ def _timeout_text(request: Operation, status: Status | None, wait_s: float) -> s
 def _status(operator: ClusterOperator, left_s: float) -> Status | None:
     """Return a status, or None if no node answers at the moment. The work continues without this program."""
     try:
-        return dict(operator.status(timeout=None if left_s == math.inf else min(max(left_s, CALL_S_MIN), CALL_S_MAX)))
+        return operator.health(timeout=None if left_s == math.inf else min(max(left_s, CALL_S_MIN), CALL_S_MAX))
     except RewindError as error:
         if not error.retriable:
             raise

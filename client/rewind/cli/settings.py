@@ -2,8 +2,8 @@
 
 import click
 
-from rewind.cli.cluster_operator import Operation
-from rewind.cli.operations import operate
+from rewind.cli.cluster_operator import ClusterOperator, Operation
+from rewind.cli.operations import listed_status, operate
 from rewind.cli.options import Options, pass_options, print_json
 from rewind.cli.output import result_console, text_table
 from rewind_cluster.settings import SETTINGS
@@ -29,8 +29,8 @@ def settings(options: Options, name: str | None, value: str | None, *, dry_run: 
 
 
 def _show(options: Options, name: str | None) -> None:
-    with options.cluster() as store:
-        values = store.status().get("settings", {})
+    with ClusterOperator(options.target) as operator:
+        values = listed_status(operator).get("settings", {})
     if name is not None and name not in values:
         raise click.UsageError(f"there is no setting {name!r}; the settings are {', '.join(values)}")
     if options.as_json:

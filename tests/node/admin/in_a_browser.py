@@ -152,6 +152,20 @@ def test_deleted_events_and_the_wait_for_their_removal_are_shown(page):
     expect(page.locator("#figures")).to_contain_text("deleted datawaits")
 
 
+def test_a_node_that_is_cut_off_says_that_it_shows_only_its_own_view(page):
+    expect(page.locator(".node")).to_have_count(4)
+    expect(page.locator("#cut-off")).to_be_hidden()
+    status = page.request.get("/api/status").json() | {"cut_off": True}
+    for node in status["nodes"][1:]:
+        node["state"] = "down"
+
+    page.route("**/api/status", lambda route: route.fulfill(json=status))
+
+    expect(page.locator("#health")).to_have_text("This node is cut off")
+    expect(page.locator("#cut-off")).to_contain_text("n1 does not reach n2, n3, n4")
+    expect(page.locator("#figures")).to_contain_text("nodes reached1 of 4")
+
+
 def test_events_are_found_by_type_page_by_page_and_by_local_time(page):
     page.goto("#events")
     page.fill("#type", "Counted")

@@ -88,6 +88,7 @@ nav:
           - operate/backup.md
           - operate/monitoring.md
           - operate/nodes.md
+          - operate/regions.md
           - operate/upgrading.md
       - From time to time:
           - operate/key-rotation.md

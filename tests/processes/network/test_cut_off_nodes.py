@@ -63,7 +63,7 @@ def test_a_drain_is_not_called_done_because_an_isolated_node_sees_no_leaders(sit
     n1, n2, _ = site.nodes
     site.serve()
     site.cut(n1, "n2", "n3")
-    until(lambda: site.view(n1)["cut_off"] and site.leaders(n2)[2] == "n2" and all(site.leaders(n2).values()))
+    until(lambda: site.view(n1)["cut_off"] and all(site.leaders(n2).values()))
     isolated = site.view(n1)
     isolated["map_index"] += 100  # It was cut off only after it had learnt of the drain.
     isolated["nodes"][1]["duty"] = "drained"

@@ -133,8 +133,7 @@ def main(output: Path | None) -> None:
             ["n1 is killed", "all partitions have accepted an append", f"{rounded(stall_s)} s"],
             ["n1 starts again", "n1 leads all partitions", wait_for_leaders(site, time.monotonic())],
         ]
-    tables = {"times": times, "label": label, "traffic": between}
-    publish("regions", tables | {"conditions": conditions()}, tables, output)
+    publish("regions", {"times": times, "label": label, "traffic": between, "conditions": conditions()}, None, output)
 
 
 if __name__ == "__main__":

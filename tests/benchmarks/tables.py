@@ -99,6 +99,8 @@ def publish(program: str, blocks: Mapping[str, Table | str], figures: object, pa
     page.touch()
     for name, text in texts.items():
         _write_marked(page, f"<!-- table: {program}/{name} -->", text)
+    if figures is None:  # The tables have them all.
+        return
     raw = page.with_suffix(".json")
     by_program = json.loads(raw.read_text("utf-8")) if raw.exists() else {}
     lines = [f"{json.dumps(name)}: {json.dumps(each)}" for name, each in (by_program | {program: figures}).items()]

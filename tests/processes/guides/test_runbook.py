@@ -46,14 +46,11 @@ OUTPUT = {
         "partition 0 has no leader that this node knows of",
     ],
     "cut: status by n1": [
-        "n1    up",
-        "n2    down",
-        "n3    down",
-        "attention: no majority in … without n2 and n3: start them, or check the network; if their data is lost, …",
-        "attention: partition 1 has no leader: it accepts no appends until a majority of its replicas is up",
-        "attention: node n2 at … is down",
-        "attention: node n1: no connection to n2, n3: check that they are running, and that no firewall blocks them",
-    ],
+        "n1    down",
+        "n2    up",
+        "n3    up",
+        "attention: node n1 at … is down",
+    ],  # the majority's view
     "cut: log of n2 afterwards": ["… [info     ] connected to a node …peer=n1"],
     "cut: status by n2 afterwards": ["all is well"],
     "power: log of n3 afterwards": [

@@ -232,7 +232,7 @@ def misled(lab: Any) -> set[str]:
     found, take = set(), lab.core.take
 
     def recording(now_us: int) -> Any:
-        found.update((work := take(now_us)).misled)
+        found.update((work := take(now_us)).misled or ())
         return work
 
     lab.core.take = recording

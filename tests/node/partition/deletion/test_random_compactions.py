@@ -11,9 +11,14 @@ from planted.compaction_model import Author, Model, ModelReplica
 from planted.compaction_scripts import lab
 from planted.plant import planted
 
+from rewind_cluster.columns import Events, pack_events
+from rewind_cluster.deletion.records import Deletion, LowWatermark, pack_deletion, pack_watermark
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.feature_levels import DELETION
 from rewind_cluster.raft.log import RaftLog
+from rewind_cluster.records import RecordBatch, pack_run
 from rewind_node.partition.applied.snapshots import pack_snapshot
+from rewind_node.partition.deletion import compaction
 from rewind_node.partition.deletion.compaction import Compaction
 from rewind_node.partition.deletion.entry_compaction import CompactionError
 from rewind_node.partition.indexes.deletion_table import DeletionTable
@@ -124,3 +129,27 @@ def test_a_planted_bug_is_found_by_the_model(plant):
 def test_a_planted_bug_is_found_by_its_script(make_cluster, plant, script):
     with planted(plant), lab(make_cluster) as made, pytest.raises((AssertionError, DamagedError)):
         script(made)
+
+
+def test_storing_its_progress_does_not_make_a_first_pass_read_the_expired_entries_again_and_again(monkeypatch):
+    monkeypatch.setattr(compaction, "PROGRESS_BYTES", 10_000)
+    author = Author(Random(1))
+    for number in range(400):
+        body = pack_run(
+            RecordBatch(0, 1, 1, 0, [f"s{number}"], [1], [1], None),
+            pack_events(Events(bytes(16), ["T"], [bytes(1000)], None)),
+        )
+        author.log(body + pack_deletion(Deletion(f"s{number}", 1, 1, is_whole=True)) * (number % 10 == 9), 1, 1)
+    expired = author.entries[-200]
+    author.log(*pack_snapshot(author.index.snapshot(), len(author.entries) + 1))
+    author.log(pack_watermark(LowWatermark(1, expired.first_position, expired.index, expired.last_timestamp)))
+    author.index.begin_checkpoint()
+    author.index.write_checkpoint(1 << 20)
+    author.store.raise_format(DELETION)
+    running = Compaction(author.store, author.index, 0)
+
+    while not running.work():
+        pass
+
+    assert running.resume_index > 200
+    assert running.read_bytes < 3 * sum(len(entry.data) for entry in author.entries)

@@ -13,6 +13,7 @@ from rich.console import Group
 from rich.live import Live
 from rich.text import Text
 
+from rewind.cli.catch_up import CatchUps
 from rewind.cli.cluster_operator import ClusterOperator, Operation, OperationPlan, Status, cut_off_warning
 from rewind.cli.options import Options, pass_options, print_json, wait_options
 from rewind.cli.output import escape_text
@@ -79,7 +80,7 @@ def _wait(operator: ClusterOperator, request: Operation, map_index: int, until: 
     `map_index` is the version of the cluster's metadata that contains the operation. A status from a node with an older
     version does not show the operation yet, and is ignored.
     """
-    console = EscapingConsole(stderr=True)
+    console, catch_ups = EscapingConsole(stderr=True), CatchUps()
     try:
         with Live(console=console, auto_refresh=False, transient=True) as live:
             printed_s = time.monotonic()
@@ -89,6 +90,7 @@ def _wait(operator: ClusterOperator, request: Operation, map_index: int, until: 
                 if status is not None and status["map_index"] >= map_index:
                     if not status["cut_off"] and until(status):  # Such a node sees no leaders, wherever they are.
                         break
+                    catch_ups.observe(status, time.monotonic())
                     lines = [Text(escape_text(f"work: {line}")) for line in status["work"]]
                     if console.is_terminal:
                         live.update(Group(*lines), refresh=True)
@@ -96,7 +98,7 @@ def _wait(operator: ClusterOperator, request: Operation, map_index: int, until: 
                         printed_s = time.monotonic()
                         console.print(*lines, sep="\n", soft_wrap=True)
                 if (left_s := deadline_s - time.monotonic()) <= 0:
-                    raise RewindError(_timeout_text(request, status, wait_s))
+                    raise RewindError(_timeout_text(request, status, wait_s, catch_ups.describe()))
                 time.sleep(min(POLL_S, left_s))
     except KeyboardInterrupt:
         click.echo("The work continues: `rewind status` shows how far it is.", err=True)
@@ -105,9 +107,9 @@ def _wait(operator: ClusterOperator, request: Operation, map_index: int, until: 
     return 0
 
 
-def _timeout_text(request: Operation, status: Status | None, wait_s: float) -> str:
+def _timeout_text(request: Operation, status: Status | None, wait_s: float, progress: list[str]) -> str:
     """Return the state in which a timeout leaves the operation, and the ways on."""
-    state = "no node answers" if status is None else "; ".join(status["work"]) or "see `rewind status`"
+    state = "no node answers" if status is None else "; ".join([*status["work"], *progress]) or "see `rewind status`"
     text = f"not done after {wait_s:g} s ({state}). The work continues: repeat the command to wait again"
     if request.verb in ("node remove", "node replace", "node drain"):
         text += ", or cancel it: " + "; ".join(

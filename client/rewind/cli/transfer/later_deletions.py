@@ -148,7 +148,7 @@ class LaterDeletions:
         else:
             return
         for stream, version in self._suspects(span, first_hole) if first_hole else ():
-            if is_certain or (span.start.position == 0 and streams.lacks_beginning(stream, version)):
+            if is_certain or (span.start == Bound(0) and streams.lacks_beginning(stream, version)):
                 raise RewindError(
                     "the export is incomplete: a later truncation or deletion has removed events of its range, perhaps "
                     f"from stream {stream!r}; {WHOLE_EXPORT}"

@@ -19,7 +19,7 @@ TRUSTED_US = 1_000_000  # A check holds for this long, because a reverted cluste
 
 
 class CacheGuard:
-    """The newest event that one recorder has written or returned. Any thread may use it."""
+    """The newest event that an application's recorders have written or read. Any thread may use it."""
 
     def __init__(self) -> None:
         self._partition, self._seen = 0, NOTHING_SEEN

@@ -3,6 +3,7 @@
 It is configured by environment variables. A bad setting raises `OSError`, as in the library's own factories.
 """
 
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TypeVar
@@ -22,7 +23,7 @@ from rewind.eventsourcing.recorders import (
     RewindRecorder,
     RewindTrackingRecorder,
 )
-from rewind.eventsourcing.snapshots import RewindSnapshotRecorder
+from rewind.eventsourcing.snapshots import CONTEXT_SUFFIX, RewindSnapshotRecorder
 from rewind.urls import Target, parse_target
 from rewind_cluster.names import DEFAULT_CONTEXT
 
@@ -43,6 +44,7 @@ class RewindFactory(InfrastructureFactory[RewindTrackingRecorder]):
         self._text_ids = self._setting("ORIGINATOR_ID_TYPE", "uuid", _is_text)
         self._create = self._setting("CREATE_TABLE", "yes", strtobool)
         self._datastores: dict[str, RewindDatastore] = {}
+        self._guards: defaultdict[str, CacheGuard] = defaultdict(CacheGuard)  # by the context of the events
 
     def aggregate_recorder(self, purpose: str = "events") -> AggregateRecorder:
         """Return a recorder in a context that is named after its purpose."""
@@ -98,8 +100,9 @@ class RewindFactory(InfrastructureFactory[RewindTrackingRecorder]):
             target = replace(self._target, context=context)
             self._datastores[context] = RewindDatastore(target, ordered=ordered, create=self._create)
         made = recorder(self._datastores[context], text_ids=self._text_ids)
-        if isinstance(made, RewindAggregateRecorder) and self.env.get("AGGREGATE_CACHE_MAXSIZE"):
-            made.cache_guard = CacheGuard()
+        has_cache = self.env.get("AGGREGATE_CACHE_MAXSIZE")
+        if has_cache and isinstance(made, RewindAggregateRecorder | RewindSnapshotRecorder):
+            made.cache_guard = self._guards[context.removesuffix(CONTEXT_SUFFIX)]
         return made
 
 

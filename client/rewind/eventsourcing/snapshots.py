@@ -21,6 +21,7 @@ from eventsourcing.persistence import AggregateRecorder, IntegrityError, StoredE
 from rewind.blocking.store import Store
 from rewind.errors import AccessDenied, ContextNotFound, EventsDeleted, WrongExpectedVersion
 from rewind.events import ALL, NO_STREAM, Event, NewEvent, may_be_imported
+from rewind.eventsourcing.cache_guard import CacheGuard
 from rewind.eventsourcing.recorders import RewindRecorder, newest_first
 from rewind.eventsourcing.versions import VERSION_KEY, Part, has_content, lost_events_error, originator_version
 from rewind_cluster.deletion.requests import Tombstone
@@ -36,6 +37,7 @@ logger = logging.getLogger("rewind.eventsourcing")
 class RewindSnapshotRecorder(RewindRecorder, AggregateRecorder):
     """Stores snapshots. Finding the newest usually takes three reads: for it, for its event, and for a tombstone."""
 
+    cache_guard: CacheGuard | None = None  # that of the events, because a snapshot can be all that the cache gets
     # The store of the snapshots, which is a new one after a fork, and the store of the events that was made from it.
     _stores: tuple[Store, Store] | None = None
 
@@ -106,9 +108,13 @@ class RewindSnapshotRecorder(RewindRecorder, AggregateRecorder):
         try:
             if self._stores is None or self._stores[0] is not store:
                 self._stores = store, store.with_context(self.datastore.context.removesuffix(CONTEXT_SUFFIX))
-            return list(self._stores[1].read(stream, **options))
+            events = list(self._stores[1].read(stream, **options))
         except ContextNotFound:
             return None
+        if self.cache_guard and events:
+            self.cache_guard.check(self._stores[1])
+            self.cache_guard.add(events[-1])
+        return events
 
     def _discard_if_stale(self, store: Store, stream: str) -> bool:
         """Return whether an aggregate has lost events, and erase its snapshots if so.

@@ -111,3 +111,25 @@ def test_the_aggregate_cache_of_eventsourcing_gives_no_lost_event(cluster):
             with pytest.raises(ProgrammingError, match="aggregate cache"):
                 call()
         assert other.repository.get(opened.id).balance == 1
+
+
+def test_an_aggregate_that_was_cached_from_its_snapshot_gives_no_lost_event(cluster):
+    env = {"PERSISTENCE_MODULE": "rewind.eventsourcing", "REWIND_SERVERS": cluster.servers, "REWIND_TIMEOUT": "90"}
+    env["IS_SNAPSHOTTING_ENABLED"] = "y"
+
+    def book(cents):
+        account = other.repository.get(opened.id)
+        account.book(cents)
+        other.save(account)
+
+    with Application(env | {"AGGREGATE_CACHE_MAXSIZE": "10"}) as service, Application(env) as other:
+        other.save(opened := Account())
+        take_snapshot(cluster, cluster.nodes[0])
+        book(1000)
+        other.take_snapshot(opened.id)
+        assert service.repository.get(opened.id).balance == 1000
+        revert(cluster)
+        book(1)
+
+        with pytest.raises(ProgrammingError, match="aggregate cache"):
+            service.repository.get(opened.id)

@@ -24,7 +24,7 @@ from rewind.cli.transfer.partition_reads import read_partition
 from rewind.core.base.request_types import FRESH
 from rewind.core.base.requests import Request
 from rewind.core.base.rows import Filter
-from rewind.core.reading.seek import seek_oldest, seek_time
+from rewind.core.reading.seek import seek_checkpoint_limit, seek_oldest, seek_time
 from rewind.errors import RewindError
 from rewind.events import Event
 from rewind.formats.lost_beginnings import REMOVALS, WHOLE_EXPORT, LostBeginnings
@@ -147,6 +147,7 @@ class LaterDeletions:
             first_hole, is_certain = self._judge_all_streams(span)
         else:
             return
+        is_certain = is_certain and not self._precedes_split(span)
         for stream, version in self._suspects(span, first_hole) if first_hole else ():
             if is_certain or (span.start == Bound(0) and streams.lacks_beginning(stream, version)):
                 raise RewindError(
@@ -155,6 +156,15 @@ class LaterDeletions:
                 )
             if streams.mark(stream):
                 yield stream
+
+    def _precedes_split(self, span: Span) -> bool:
+        """Return whether a range may begin before a split, where the events of sibling partitions have left holes."""
+        calls, engine = self._store._calls, self._store._engine  # noqa: SLF001 - No public call names the ancestors.
+        parents = [each for each, children in calls._routing.ancestors.items() if children > 1]  # noqa: SLF001
+        if not parents or span.node_id:  # A read at a chosen replica begins at position 0.
+            return bool(parents)
+        limit = seek_checkpoint_limit(parents[-1], calls.origin, span.partition, FRESH, calls.timeout_us)
+        return bool(span.start.position <= engine.execute(limit).after)
 
     def _judge_all_streams(self, span: Span) -> tuple[int, bool]:
         with closing(Exported()) as everything:

@@ -87,6 +87,7 @@ class GroupRequestDone:
     epoch: int = 0
     attempts: tuple[tuple[int, int], ...] = ()
     refused: bool = False
+    may_skip: bool = True  # False for a reset that must pass no unsettled event
 
 
 _RECORD_TYPES: dict[str, type[Any]] = {each.__name__: each for each in (Claim, Settle, Reset, Replay)}

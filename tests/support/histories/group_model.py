@@ -166,6 +166,7 @@ class GroupModel:
         self.reigns: dict[Key, dict[int, GrantedClaim]] = {}  # by epoch
         self.operations: dict[Key, list[Operation]] = {}  # all in the log, valid or not
         self.views: dict[int, GroupViews] = {}
+        self.skipping: set[Reset] = set()  # the resets that have created a group, or passed an unsettled event
         self._groups: dict[Key, Group] = {}
         self._heads: Counter[int] = Counter()
         self._positions: dict[tuple[int, str, int], int] = {}  # by context, stream and version
@@ -319,6 +320,8 @@ class GroupModel:
     def _reset(self, key: Key, index: int, reset: Reset, group: Group | None) -> None:
         if reset.checkpoint > self._heads[key[0]]:
             return
+        if group is None or min({group.checkpoint + 1, *self._backlogged(key, group)} - {0}) <= reset.checkpoint:
+            self.skipping.add(reset)
         parked = {} if group is None else group.parked
         if group is not None:
             self._end(key, group.epoch, index, reset)

@@ -9,6 +9,7 @@
 * An event is settled only if the application had acknowledged or parked it, it ran out of attempts, or a filter
   excluded it. So the checkpoint skips nothing.
 * Events in a backlog stay unsettled, whatever ranges cover them, and leave it only in one of these ways.
+* A reset without skipping passes no unsettled event.
 * If no clock jumps, no owner redelivers a nacked event before its delay is over.
 * A member that releases a claim has first sent every ack, nack and park that it confirmed to its application.
 * If clocks run at about the same rate, a replaced owner delivers nothing once its successor has begun to.
@@ -92,6 +93,8 @@ class Groups:
     def _check_said(self, each: GroupRequestDone) -> None:
         record = each.record
         key = (record.context, record.group)
+        if not each.may_skip and record in self._model.skipping:
+            self._report((Kind.UNEARNED, f"{record} has passed an unsettled event, although it must skip none"), each)
         if each.ended_us is None or each.refused:
             return
         if isinstance(record, Claim):

@@ -20,8 +20,8 @@ def _member(client: int, **changes: Any) -> Drawn:
     return 1_000_000, client, "member", GROUP | wants | habits | changes
 
 
-def _reset(at_ms: int) -> Drawn:
-    return at_ms * 1000, 1, "operate", GROUP | {"what": "reset", "share": 0}
+def _reset(at_ms: int, **changes: Any) -> Drawn:
+    return at_ms * 1000, 1, "operate", GROUP | {"what": "reset", "share": 0} | changes
 
 
 def _appends(times_ms: Iterable[int]) -> list[Drawn]:
@@ -59,6 +59,7 @@ PLANS = {
     ),
     "restart after a checkpoint": _plan([*_STEADY, _member(0)], _faults("crash", 12_000, 500), duration_s=13),
     "reset of a busy group": _plan([*_STEADY, _member(0), _reset(6_000)]),
+    "reset of a lagging group": _plan([*_STEADY, _member(0, hands=1, work_ms=150), _reset(6_000, skip=False)]),
     "killed member": _plan([*_STEADY, _member(0), _member(1, lives=[[5_000, "kill"]])], partitions=2),
     "member that is cut off": _plan(
         [*_STEADY, *(_member(client, hands=2, work_ms=1_500) for client in (0, 1))],
@@ -72,6 +73,7 @@ SHOWN_BY = {
     "dead members not forgotten": "killed member",
     "groups left out of checkpoints": "restart after a checkpoint",
     "report without an answer forgotten": "settling during an outage",
+    "reset that skips against its option": "reset of a lagging group",
     "reset without an end of the claim": "reset of a busy group",
     "settlement answered before it is committed": "settling at a deposed leader",
     "what stands in the log told as refused": "reset without a majority",

@@ -9,7 +9,7 @@ new), `types`, `prefix`, `max_attempts`. Kinds, and what their arguments tell be
   In half of the groups also `window`, so small that streams get backlogs, and `long_retry_ms`, a delay of some flaky
   events that outlasts their owners.
 - `operate`: `what`: "replay" or "discard" all that is parked, or "reset" to `share` hundredths of what is known to be
-  there.
+  there. A reset with `skip` false asks for the present instead, and must skip no unsettled event.
 """
 
 from collections.abc import Iterable
@@ -42,6 +42,11 @@ Drawn = tuple[int, int, str, dict[str, Any]]
 def has_groups(operations: Iterable[Operation]) -> bool:
     """Return whether a plan has consumer groups."""
     return any(operation.kind in GROUP_KINDS for operation in operations)
+
+
+def groups_without_skips(operations: Iterable[Operation]) -> set[str]:
+    """Return the groups whose reset must skip nothing. A plan resets a group once at most."""
+    return {each.arguments["group"] for each in operations if each.arguments.get("skip") is False}
 
 
 def draw_group_operations(random: Random, shape: Shape, after: int) -> list[Operation]:
@@ -83,6 +88,8 @@ def _draw_group(random: Random, shape: Shape, name: str) -> list[Drawn]:
         if random.random() < chance:
             at_us = random.randint(shape.duration_us // 3, shape.duration_us)
             operate = group | {"what": what, "share": random.choice((0, 50, 100))}
+            if what == "reset" and operate["share"] and at_us % 2:
+                operate["skip"] = False
             drawn.append((at_us, random.randrange(shape.clients), "operate", operate))
     if random.random() < PAUSE_CHANCE:
         at_us = random.randint(min(JOINED_BY_US, shape.duration_us * 2 // 3), shape.duration_us * 2 // 3)

@@ -4,7 +4,7 @@ Each claim, non-empty settlement and operator request is recorded when it is sen
 checker therefore need not trust the client library about what it sent, and when.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import replace
 from typing import Any
 
@@ -45,14 +45,22 @@ CODES = frozenset(kind.__struct_config__.tag for kind in (Hello, *ASKED, *ANSWER
 
 
 class GroupTrafficRecorder:
-    """Records one machine's group traffic in `group_requests`. `client` returns the current client number."""
+    """Records one machine's group traffic in `group_requests`. `client` returns the current client number.
+
+    `without_skips`: the groups whose resets must skip nothing, which the wire does not show.
+    """
 
     def __init__(
-        self, group_requests: list[GroupRequestDone], now_us: Callable[[], int], client: Callable[[], int]
+        self,
+        group_requests: list[GroupRequestDone],
+        now_us: Callable[[], int],
+        client: Callable[[], int],
+        without_skips: Container[str] = (),
     ) -> None:
         self._group_requests = group_requests
         self._now_us = now_us
         self._client = client
+        self._without_skips = without_skips
         self._in_flight: dict[tuple[str, int], int] = {}  # by address and request, where it is in `group_requests`
 
     def overhear(self, address: str, frame: bytes) -> None:
@@ -67,7 +75,8 @@ class GroupTrafficRecorder:
             if record is not None:
                 self._in_flight[address, message.request] = len(self._group_requests)
                 who = self._client(), NUMBERS_FROM + message.request, message.context, message.partition
-                self._group_requests.append(GroupRequestDone(*who, self._now_us(), None, record))
+                may_skip = not isinstance(record, Reset) or record.group not in self._without_skips
+                self._group_requests.append(GroupRequestDone(*who, self._now_us(), None, record, may_skip=may_skip))
         elif isinstance(message, ANSWERED):
             place = self._in_flight.pop((address, message.request), None)
             if place is not None:

@@ -14,7 +14,7 @@ from rewind_node.partition.data_partition import DataPartition
 from simulator.clients.applications import Application
 from simulator.clients.client_machine import ClientMachine
 from simulator.clients.cuts import CutRecorder
-from simulator.clients.group_operations import has_groups
+from simulator.clients.group_operations import groups_without_skips, has_groups
 from simulator.clients.group_traffic import GroupTrafficRecorder
 from simulator.clients.operations import TENANT, streams_of
 from simulator.clients.ordered_readers import OrderedSubscriber
@@ -55,7 +55,10 @@ class Workload:
 
     def _overhear(self, machine: ClientMachine, recorder: Recorder) -> None:
         eavesdropper = GroupTrafficRecorder(
-            self.records.group_requests, lambda: self._world.now_us, lambda: recorder.client
+            self.records.group_requests,
+            lambda: self._world.now_us,
+            lambda: recorder.client,
+            groups_without_skips(self._operations),
         )
         machine.listeners.append(eavesdropper.overhear)
 

@@ -2,7 +2,8 @@
 
 A link reaches one address of a name, and a node that meets itself there knows nothing about the others. So an empty
 node dials them all, and joins a cluster that answers at any. If only empty nodes answer, the seed stands for the one
-with the first name, so that only one of them bootstraps. An address that stays silent is ignored.
+at its first address, so that only one of them bootstraps. Nodes before 0.11.0 choose the same one, because they dial
+the addresses in that order. An address that stays silent is ignored.
 """
 
 from rewind_cluster.bootstrap import NODES_MAX
@@ -42,13 +43,13 @@ class SeedNames:
             links = self._links(seed)
             if not any(link.self_link for link in links):
                 continue
-            first = min((link.seed for link in links if link.seed), key=_order, default=None)
-            if first is None or (state.me.name, state.me.id) < _order(first):
+            first = next(link for link in links if link.self_link or link.seed)
+            if first.self_link or first.seed is None:
                 own.add(seed)
                 replies.pop(seed, None)
             else:
                 own.discard(seed)
-                replies[seed] = first
+                replies[seed] = first.seed
         return frozenset(own), replies
 
     def blockers(self) -> dict[str, bool]:
@@ -62,14 +63,11 @@ class SeedNames:
         }
 
     def _links(self, seed: str) -> list[Link]:
+        """Return the links to a seed's addresses in their order, and then the one to its name."""
         peers = self._state.peers
-        return [link for at in (seed, *peers.seed_addresses[seed]) if (link := peers.links.get(at)) is not None]
+        return [link for at in (*peers.seed_addresses[seed], seed) if (link := peers.links.get(at)) is not None]
 
 
 def _may_be_shared(link: Link) -> bool:
     """Return whether this node answers at a seed, or another that advertises a different address."""
     return link.self_link or (link.node is not None and link.node.peer_address != link.address)
-
-
-def _order(reply: Seed) -> tuple[str, str]:
-    return reply.node.name, reply.node.id

@@ -227,12 +227,13 @@ def test_a_recovered_cluster_ends_a_running_client_unless_its_own_still_answers(
     assert type(append.error) is (ProtocolError if others_are_lost else type(None))
 
 
-def misled(lab: Any) -> set[str]:
-    """Return the addresses that the core wants looked up again in the next ten seconds."""
+def misled(lab: Any, *, only_wrong: bool = False) -> set[str]:
+    """Return the addresses that the core wants looked up again in the next ten seconds, or those it wants to leave."""
     found, take = set(), lab.core.take
 
     def recording(now_us: int) -> Any:
-        found.update((work := take(now_us)).misled or ())
+        work = take(now_us)
+        found.update(address for address, is_wrong in (work.misled or {}).items() if is_wrong or not only_wrong)
         return work
 
     lab.core.take = recording
@@ -271,3 +272,13 @@ def test_a_seed_that_has_led_to_the_wrong_node_is_looked_up_and_the_only_way_to_
     assert len(doubted) == 1
     assert doubted < set(PUBLISHED[:2])
     assert append_to_all_partitions(lab) == [None] * 4
+
+
+@pytest.mark.parametrize("code", ["founding", "overloaded", "cluster"])
+def test_a_refusal_shows_that_the_wrong_node_answers_only_if_it_is_from_another_cluster(lab: Any, code: str) -> None:
+    node = lab.cluster.nodes[1]
+    node.answer = lambda *_: [Refused(code, "no")]
+
+    lab.drop(node)
+
+    assert misled(lab, only_wrong=True) == ({node.address} if code == "cluster" else set())

@@ -166,7 +166,10 @@ class Layout:
         if len(unlabelled) == len(nodes):
             return nodes
         candidates = leader_candidates(nodes, self.nodes, self.states.__getitem__)
-        return nodes if set(unlabelled).isdisjoint(candidates) else unlabelled
+        if set(unlabelled).isdisjoint(candidates):
+            return nodes
+        first = nodes[0] if nodes[0] in unlabelled else candidates[0]
+        return (first, *(node for node in unlabelled if node != first))
 
     def source(self, partition: int) -> str:
         """Return the node that a partition is copied from: the first responsive one in order of leader preference."""

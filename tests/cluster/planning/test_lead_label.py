@@ -70,3 +70,13 @@ def test_a_replica_that_is_moved_to_a_node_without_the_label_makes_that_the_lead
     carry_out(cluster, "partition move", partition=str(partition), source="far2", target="near0")
 
     assert Layout(cluster.situation).leader_order(partition) == ("near0",)
+
+
+def test_a_drained_node_is_not_preferred_in_place_of_a_labelled_one():
+    cluster = cluster_of(2, 1, partitions=6)
+    cluster.write(*changes_for("node drain", {"node": "near0"}, cluster.situation))
+    layout = Layout(cluster.situation)
+
+    led_from_afar = [partition for partition, nodes in layout.placements.items() if nodes[0] == "far0"]
+
+    assert {layout.leader_order(partition)[0] for partition in led_from_afar} == {"near1"}

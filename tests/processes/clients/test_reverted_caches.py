@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 from app_examples.domain import CODEC, WAIT_S, Added, Rang, add, append, commands_on, count, evolve
+from app_examples.twins import DIFFERENT, plant_era_that_outlasts_a_revert, twins_on
 from eventsourcing.application import Application
 from eventsourcing.domain import Aggregate, event
 from eventsourcing.persistence import ProgrammingError
@@ -80,6 +81,27 @@ def test_an_erasure_reaches_a_cache_that_has_known_a_lost_tombstone_at_a_higher_
         store.erase("s", [1])
 
         assert commands.load("s").state == [Erased("Added")]
+
+
+def compare_speculative_commands(cluster, monkeypatch):
+    with twins_on(cluster.url, monkeypatch, seed=5) as twins:
+        twins.run(40)
+        take_snapshot(cluster, cluster.nodes[0])
+        twins.run(10)
+        with twins.replacing_events():
+            revert(cluster)
+        twins.run(30)
+
+
+def test_random_commands_give_the_same_with_and_without_speculation(make_cluster, monkeypatch):
+    compare_speculative_commands(make_cluster(1, partitions=1).serve(), monkeypatch)
+
+
+def test_a_guess_that_ignores_a_revert_is_found(make_cluster, monkeypatch):
+    plant_era_that_outlasts_a_revert(monkeypatch)
+
+    with pytest.raises(AssertionError, match=DIFFERENT):
+        compare_speculative_commands(make_cluster(1, partitions=1).serve(), monkeypatch)
 
 
 class Account(Aggregate):

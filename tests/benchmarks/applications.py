@@ -1,9 +1,10 @@
 """Measures one small shop with `rewind.app`, and with the library `eventsourcing` on PostgreSQL.
 
-    python tests/benchmarks/applications.py [--rounds 7] [--workloads new-1,rebuild-sqlite]
+    python tests/benchmarks/applications.py [--rounds 7] [--workloads new-1,rebuild-sqlite] [--encrypted new-1]
 
 Each side has three servers, and acknowledges a command once two have synced it. The sides take turns in each round,
-and ratios are computed within a round. All events are written by commands, one at a time.
+and ratios are computed within a round. All events are written by commands, one at a time. Rewind runs with and
+without `speculative`.
 """
 
 import queue
@@ -24,28 +25,35 @@ from uuid import UUID, uuid4
 
 import click
 import psycopg
-from own_cluster import running
 from programs import exit_on_error, rotated, say
 from shops.shop import CENTS, THREADS, TIMEOUT_S, ReadModel, Shop, unique_name
 from shops.with_eventsourcing import EventsourcingShop
 from shops.with_rewind import RewindShop
-from stores.postgresql_servers import PostgresqlServers
-from stores.rewind_servers import PARTITIONS
+from stores.postgresql_servers import EncryptedPostgresqlServers, PostgresqlServers
+from stores.rewind_servers import EncryptedRewindServers, RewindServers
 from tables import OUTPUT, cell, conditions, publish
 
+from rewind.app.commands.cache import LEASE_S
 from rewind.bench.fleet import BenchError
 
 STREAM_EVENTS = 20
 WARM_UP = 7 * THREADS  # These commands are not timed. psycopg prepares a statement at its sixth use on a connection.
 PAUSE_S = (0.004, 0.012)  # between the commands whose latency is measured
+# Rewind trusts a cached stream for one second, and `speculative` for five. The pause puts each stream between the two.
+CACHED_PAUSE_S = 2
+CACHED_STREAMS = 240  # At 80 commands a second, so many take the remaining three seconds.
+CACHED = f"commands a second on cached streams after a pause of {CACHED_PAUSE_S} s"
+ENCRYPTED = "new-1,new-16,cold-1,visible-sqlite,reaction"
+
+Figures = dict[str, list[float]]  # each side's figure of each round
 
 WORKLOADS = {
     "new-1": ("commands a second on new streams, 1 thread", methodcaller("new", 1)),
     "new-16": ("commands a second on new streams, 16 threads", methodcaller("new", THREADS)),
     "cold-1": ("commands a second on cold streams, 1 thread", methodcaller("cold", 1)),
     "cold-16": ("commands a second on cold streams, 16 threads", methodcaller("cold", THREADS)),
-    "cached-1": ("commands a second on cached streams, 1 thread", methodcaller("cached", 1)),
-    "cached-16": ("commands a second on cached streams, 16 threads", methodcaller("cached", THREADS)),
+    "cached-1": (f"{CACHED}, 1 thread", methodcaller("cached", 1)),
+    "cached-16": (f"{CACHED}, 16 threads", methodcaller("cached", THREADS)),
     "visible-sqlite": ("ms from a command to its read model in SQLite", methodcaller("visible_ms", in_sqlite=True)),
     "visible-pg": ("ms from a command to its read model in PostgreSQL", methodcaller("visible_ms", in_sqlite=False)),
     "reaction": ("ms from a command to its reaction", methodcaller("reaction_ms")),
@@ -82,13 +90,13 @@ class Side:
         shop = self._stack.enter_context(closing(self._open()))
         rate(shop.place, self._orders)
         for _ in range(STREAM_EVENTS - 1):
-            self._add_items(shop, THREADS)
+            self._add_items(shop, self._orders, THREADS)
         return shop
 
-    def _add_items(self, shop: Shop, threads: int) -> float:
-        self._items += self._size
+    def _add_items(self, shop: Shop, orders: Sequence[UUID], threads: int) -> float:
+        self._items += len(orders)
         shop.tune_for(threads)
-        return rate(shop.add_item, self._orders, threads)
+        return rate(shop.add_item, orders, threads)
 
     def new(self, threads: int) -> float:
         """Return the rate of commands that begin a stream."""
@@ -100,11 +108,18 @@ class Side:
     def cold(self, threads: int) -> float:
         """Return the rate of commands that must read their stream. Each round makes the streams one event longer."""
         self._history.empty_cache()
-        return self._add_items(self._history, threads)
+        return self._add_items(self._history, self._orders, threads)
 
     def cached(self, threads: int) -> float:
-        """Return the rate of commands on streams that this process has written last."""
-        return self._add_items(self._history, threads)
+        """Return the rate of commands on streams that this process has written last, before a pause."""
+        shop, orders, began_s = self._history, self._orders[:CACHED_STREAMS], time.perf_counter()
+        self._add_items(shop, orders, THREADS)
+        written_s = time.perf_counter() - began_s
+        time.sleep(CACHED_PAUSE_S)
+        found = self._add_items(shop, orders, threads)
+        if CACHED_PAUSE_S + max(written_s, len(orders) / found) >= LEASE_S:
+            raise BenchError(f"cached streams became older than {LEASE_S:g} s on this machine; give a smaller --size")
+        return found
 
     def visible_ms(self, *, in_sqlite: bool) -> float:
         """Return the median time from the beginning of a command until its caller knows that a read model has it."""
@@ -151,42 +166,64 @@ class Side:
         return ReadModel(self._folder / unique_name() if in_sqlite else None)
 
 
-def _names(_context: click.Context, _parameter: click.Parameter, value: str) -> list[str]:
-    if unknown := set(value.split(",")) - WORKLOADS.keys():
-        raise click.BadParameter(f"{min(unknown)!r} is none of {', '.join(WORKLOADS)}")
-    return value.split(",")
-
-
-@click.command(context_settings={"show_default": True})
-@click.option("--rounds", type=click.IntRange(1), default=7, help="The turns of each side in each workload.")
-@click.option("--size", type=click.IntRange(THREADS), default=480, help="The commands in a round.")
-@click.option("--workloads", default=",".join(WORKLOADS), callback=_names, help="With commas between them.")
-@OUTPUT
-def main(rounds: int, size: int, workloads: list[str], output: Path | None) -> None:
-    """Measure a whole application on Rewind and on PostgreSQL."""
-    with exit_on_error("applications"), ExitStack() as stack:
-        if missing := PostgresqlServers.missing():
-            raise BenchError(f"PostgreSQL is missing: {missing}")
-        folder, servers = stack.enter_context(TemporaryDirectory(prefix="rewind-postgresql-")), PostgresqlServers()
-        stack.callback(servers.stop)
-        servers.start(Path(folder))
-        cluster = stack.enter_context(running("applications", PARTITIONS))
-        url = "postgresql://{user}@{host}:{port}/{database}".format(**servers.address())
-        sides = {
-            "rewind": Side(partial(RewindShop, cluster.servers, url), size, url, stack),
-            "eventsourcing": Side(partial(EventsourcingShop, servers.address()), size, url, stack),
+def measure(workloads: Sequence[str], rounds: int, size: int, *, is_encrypted: bool) -> dict[str, Figures]:
+    """Start the servers of both stores, and return the figures of each workload."""
+    nodes = EncryptedRewindServers() if is_encrypted else RewindServers()
+    postgresql = EncryptedPostgresqlServers() if is_encrypted else PostgresqlServers()
+    if missing := postgresql.missing():
+        raise BenchError(f"PostgreSQL is missing: {missing}")
+    with ExitStack() as stack:
+        for servers in postgresql, nodes:
+            folder = stack.enter_context(TemporaryDirectory(prefix=f"rewind-applications-{servers.name}-"))
+            stack.callback(servers.stop)
+            servers.start(Path(folder))
+        url = "postgresql://{user}@{host}:{port}/{database}".format(**postgresql.address())
+        shops = {
+            "rewind": partial(RewindShop, postgresql=url, **nodes.address()),
+            "speculative": partial(RewindShop, postgresql=url, speculative=True, **nodes.address()),
+            "eventsourcing": partial(EventsourcingShop, postgresql.address()),
         }
+        sides = {name: Side(shop, size, url, stack) for name, shop in shops.items()}
         figures = {name: {side: list[float]() for side in sides} for name in workloads}
         for name, found in figures.items():
             say(WORKLOADS[name][0])
             for number in range(rounds):
                 for side in rotated(list(sides), number):
                     found[side].append(WORKLOADS[name][1](sides[side]))
-    table = [["", "`rewind.app`", "`eventsourcing` on PostgreSQL", "ratio"]]
-    for name, found in figures.items():
-        table.append([WORKLOADS[name][0], *map(cell, found.values()), cell(map(truediv, *found.values()))])
+    return figures
+
+
+def _row(title: str, found: Figures) -> list[str]:
+    ratios = [map(truediv, found[side], found["eventsourcing"]) for side in ("rewind", "speculative")]
+    return [title, *map(cell, found.values()), *map(cell, ratios)]
+
+
+def _names(_context: click.Context, _parameter: click.Parameter, value: str) -> list[str]:
+    names = value.split(",") if value else []
+    if unknown := set(names) - WORKLOADS.keys():
+        raise click.BadParameter(f"{min(unknown)!r} is none of {', '.join(WORKLOADS)}")
+    return names
+
+
+@click.command(context_settings={"show_default": True})
+@click.option("--rounds", type=click.IntRange(1), default=7, help="The turns of each side in each workload.")
+@click.option("--size", type=click.IntRange(THREADS), default=480, help="The commands in a round.")
+@click.option("--workloads", default=",".join(WORKLOADS), callback=_names, help="With commas between them.")
+@click.option("--encrypted", default=ENCRYPTED, callback=_names, help='Those to run with encryption, or "" for none.')
+@OUTPUT
+def main(rounds: int, size: int, workloads: list[str], encrypted: list[str], output: Path | None) -> None:
+    """Measure a whole application on Rewind and on PostgreSQL."""
+    if not workloads and not encrypted:
+        raise click.UsageError("name a workload in --workloads or --encrypted")
+    table = [["", "`rewind.app`", "with `speculative`", "`eventsourcing` on PostgreSQL", "ratio", "with `speculative`"]]
+    figures = {}
+    with exit_on_error("applications"):
+        for names, suffix in (workloads, ""), (encrypted, ", encrypted"):
+            for name, found in (measure(names, rounds, size, is_encrypted=bool(suffix)) if names else {}).items():
+                figures[name + suffix] = found
+                table.append(_row(WORKLOADS[name][0] + suffix, found))
     versions = [
-        servers.versions().partition(",")[0],
+        PostgresqlServers().versions().partition(",")[0],
         *(f"{each} {version(each)}" for each in ("eventsourcing", "psycopg")),
     ]
     method = conditions(f"{rounds} rounds", ", ".join(versions))

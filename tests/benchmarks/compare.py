@@ -16,9 +16,9 @@ import click
 from programs import exit_on_error, rotated, say
 from stores.comparison_tables import OURS, PRINTED_ONLY, Results, draw, tables_of
 from stores.nats_servers import NatsServers, SyncingNatsServers
-from stores.postgresql_servers import PostgresqlServers
+from stores.postgresql_servers import EncryptedPostgresqlServers, PostgresqlServers
 from stores.redis_servers import RedisServers
-from stores.rewind_servers import BaselineServers, RewindServers
+from stores.rewind_servers import BaselineServers, EncryptedRewindServers, RewindServers
 from stores.system import Servers
 from stores.umadb_servers import UmadbServers
 from tables import OUTPUT, conditions, markdown, publish
@@ -37,6 +37,8 @@ STORES: dict[str, type[Servers]] = {
         UmadbServers,
         PostgresqlServers,
         RedisServers,
+        EncryptedRewindServers,
+        EncryptedPostgresqlServers,
     )
 }
 WORKLOAD_NAMES = [workload.name for workload in WORKLOADS]

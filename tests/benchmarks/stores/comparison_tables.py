@@ -35,7 +35,8 @@ from stores.system import Facts
 OURS = "rewind"
 OUR_STORES = (OURS, "baseline")
 PRINTED_ONLY = ("ratios", "cpu")  # The manual leaves these tables to its raw figures.
-CLOSEST = ("nats-always", "postgresql")  # Their acknowledgements mean what Rewind's do.
+CLOSEST = ("nats-always", "postgresql", "postgresql-encrypted")  # Their acknowledgements mean what Rewind's do.
+ENCRYPTED = {"postgresql-encrypted": "rewind-encrypted"}  # These stores are compared with that Rewind.
 OUR_WORKLOADS = (APP_COMMAND, FOLLOWED_COMMAND, SUBSCRIBED, FIVE_GROUPS, FAILOVER)  # No other store runs these.
 OUR_COLOUR, OTHER_COLOUR = "#c8553d", "#9aa5b1"
 LABEL_ROOM = 1.4  # times the longest bar, for the figure behind it
@@ -134,7 +135,7 @@ def tables_of(results: Results) -> dict[str, Table]:
         return [each for each in measures if each.workload not in OUR_WORKLOADS]
 
     own = [each for each in (*THROUGHPUT, *WITH_READERS, *FAILOVERS) if each.workload in OUR_WORKLOADS]
-    closest = results.without(*results.facts.keys() - {OURS, *CLOSEST})
+    closest = results.without(*results.facts.keys() - {OURS, *CLOSEST, *ENCRYPTED.values()})
     compared = (*THROUGHPUT, *MEDIANS, *WITH_READERS, *FAILOVERS)
     return {
         "summary": _summary(results),
@@ -195,16 +196,18 @@ def _figures(results: Results, measures: Sequence[Measure]) -> Table:
 
 def _ratios(results: Results, measures: Sequence[Measure], show: Callable[[list[float]], str]) -> Table:
     def text(store: str, measure: Measure) -> str:
-        if any(results.falls_behind(each, measure.workload) for each in (OURS, store)):
+        own = ENCRYPTED.get(store, OURS)
+        if any(results.falls_behind(each, measure.workload) for each in (own, store)):
             return "-"
-        pairs = zip(results.values(OURS, measure), results.values(store, measure), strict=True)
+        pairs = zip(results.values(own, measure), results.values(store, measure), strict=True)
         ratios = [ours / theirs for ours, theirs in pairs if ours and theirs]
         return show(ratios) if ratios else "-"
 
-    others = [store for store in results.rounds if store != OURS]
+    others = [store for store in results.rounds if store != OURS and ENCRYPTED.get(store, OURS) in results.rounds]
     rows = [[each.title, *(text(store, each) for store in others)] for each in _measured(results, measures)]
     compared = [row for row in rows if set(row[1:]) - {"-"}]
-    return [["Rewind divided by", *(results.facts[store].title for store in others)], *compared]
+    titles = [results.facts[store].title + (" on both sides" if store in ENCRYPTED else "") for store in others]
+    return [["Rewind divided by", *titles], *compared]
 
 
 def draw(results: Results, path: Path) -> None:
@@ -220,7 +223,7 @@ def draw(results: Results, path: Path) -> None:
             and not results.falls_behind(store, measure.workload)
         }
         axes = figure.add_subplot(3, 2, place)
-        colours = [OUR_COLOUR if store == OURS else OTHER_COLOUR for store in medians]
+        colours = [OUR_COLOUR if store in (OURS, *ENCRYPTED.values()) else OTHER_COLOUR for store in medians]
         bars = axes.barh([results.facts[store].title for store in medians], list(medians.values()), color=colours)
         axes.bar_label(bars, [rounded(value) for value in medians.values()], padding=4, fontsize="small")
         axes.invert_yaxis()

@@ -6,6 +6,7 @@ import shutil
 import signal
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
@@ -23,6 +24,7 @@ STANDBYS = ("s1", "s2")
 SERVERS = ("primary", *STANDBYS)
 SYNCHRONOUS = "ANY 1 (s1, s2)"
 FOLLOWERS = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'"
+ONLY_TLS = f"hostssl all all {HOST}/32 trust\nhostssl replication all {HOST}/32 trust\n"
 SCHEMA = """
 CREATE TABLE events (
     position bigserial PRIMARY KEY, stream text NOT NULL, version integer NOT NULL, type text NOT NULL,
@@ -83,6 +85,8 @@ class PostgresqlServers(Servers):
         self._ports = self._ports or free_ports(len(SERVERS))
         primary = directory / "primary"
         run([_program("initdb"), "-D", str(primary), "-U", USER, "--auth", "trust", "-E", "UTF8"], log, OWNER)
+        if self.is_encrypted:
+            _require_tls(primary, log)
         self.start_server(directory, "primary")
 
     def start(self, directory: Path) -> None:
@@ -91,6 +95,8 @@ class PostgresqlServers(Servers):
         log = directory / "setup.log"
         for name in STANDBYS:
             source = f"host={HOST} port={self._ports[0]} user={USER} application_name={name}"
+            if self.is_encrypted:  # libpq would look for a client certificate in root's home, and be refused.
+                source += f" sslcert='{directory / 'none'}'"
             run([_program("pg_basebackup"), "-R", "-D", str(directory / name), "-d", source], log, OWNER)
             self.start_server(directory, name)
         asyncio.run(self._prepare())
@@ -122,7 +128,36 @@ class PostgresqlServers(Servers):
 
     def address(self) -> Mapping[str, Any]:
         """Return where the primary is."""
-        return {"host": HOST, "port": self._ports[0], "user": USER, "database": "postgres", "ssl": False}
+        ssl = "require" if self.is_encrypted else False
+        return {"host": HOST, "port": self._ports[0], "user": USER, "database": "postgres", "ssl": ssl}
+
+
+class EncryptedPostgresqlServers(PostgresqlServers):
+    """The same with TLS for clients and standbys."""
+
+    name = "postgresql-encrypted"
+    is_encrypted = True
+    facts = replace(
+        PostgresqlServers.facts,
+        title="PostgreSQL, encrypted",
+        settings="as the other PostgreSQL, with TLS for clients and standbys",
+    )
+
+    @staticmethod
+    def missing() -> str | None:
+        """Return what must be installed."""
+        return PostgresqlServers.missing() or (None if program("openssl") else "apt-get install openssl")
+
+
+def _require_tls(data: Path, log: Path) -> None:
+    """Give a server a certificate, and let it refuse connections without TLS. The standbys copy these files."""
+    files = ["-keyout", str(data / "server.key"), "-out", str(data / "server.crt")]
+    run(
+        [_program("openssl"), "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=bench", *files], log, OWNER
+    )
+    (data / "pg_hba.conf").write_text(ONLY_TLS)
+    with (data / "postgresql.conf").open("a") as settings:
+        settings.write("ssl = on\n")
 
 
 def _program(name: str) -> str:

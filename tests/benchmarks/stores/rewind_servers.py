@@ -12,7 +12,7 @@ from rewind.bench.nodes import leaders_of
 from rewind_node.config.options import default_partitions
 from rewind_node.tools.local.demo import free_port_base
 from rewind_node.tools.local.local_cluster import LocalCluster
-from stores.server_processes import output_of
+from stores.server_processes import output_of, program, run
 from stores.system import Facts, Servers
 
 NODES = 3
@@ -52,10 +52,13 @@ class RewindServers(Servers):
 
     def start(self, directory: Path) -> None:
         """Start the nodes."""
-        base, program = free_port_base(NODES), (self.python, "-P", "-m", "rewind_node")
-        self._cluster = LocalCluster(directory, nodes=NODES, partitions=None, port_base=base, program=program)
+        base, command = free_port_base(NODES), self._command(directory)
+        self._cluster = LocalCluster(directory, nodes=NODES, partitions=None, port_base=base, program=command)
         self._cluster.start()
         self._cluster.wait_ready()
+
+    def _command(self, _directory: Path) -> list[str]:
+        return [self.python, "-P", "-m", "rewind_node"]
 
     def address(self) -> Mapping[str, Any]:
         """Return where the nodes are."""
@@ -81,6 +84,24 @@ class RewindServers(Servers):
         """Stop the nodes."""
         if self._cluster is not None:
             self._cluster.stop()
+
+
+class EncryptedRewindServers(RewindServers):
+    """The same with a cluster key, which its clients use too."""
+
+    name = "rewind-encrypted"
+    is_encrypted = True
+    fails_over = has_live_readers = False  # No other store runs these workloads.
+    facts = replace(RewindServers.facts, title="Rewind, encrypted", settings="as the other Rewind, with a cluster key")
+
+    def _command(self, directory: Path) -> list[str]:
+        self._key, command = str(directory / "cluster.key"), super()._command(directory)
+        run([*command, "key", self._key], directory / "setup.log")
+        return [str(program("env")), f"REWIND_KEY={self._key}", *command]
+
+    def address(self) -> Mapping[str, Any]:
+        """Return where the nodes are, and the key."""
+        return {**super().address(), "credentials": self._key}
 
 
 class BaselineServers(RewindServers):

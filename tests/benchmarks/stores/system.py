@@ -38,6 +38,7 @@ class Servers(ABC):
     client: str  # the name of its client module
     facts: Facts
     python = sys.executable  # runs the clients
+    is_encrypted = False  # whether all traffic of clients and servers is encrypted
     fails_over = False  # whether `busiest_leader` is implemented, and appends survive its loss
     has_live_readers = False  # whether `rewind.bench.live_readers` can follow it
     has_app = False  # whether `Client.through_app` is implemented

@@ -178,7 +178,7 @@ def measure(workloads: Sequence[str], rounds: int, size: int, *, is_encrypted: b
             stack.callback(servers.stop)
             servers.start(Path(folder))
         url = "postgresql://{user}@{host}:{port}/{database}".format(**postgresql.address())
-        shops = {
+        shops: dict[str, Callable[[], Shop]] = {
             "rewind": partial(RewindShop, postgresql=url, **nodes.address()),
             "speculative": partial(RewindShop, postgresql=url, speculative=True, **nodes.address()),
             "eventsourcing": partial(EventsourcingShop, postgresql.address()),

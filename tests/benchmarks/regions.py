@@ -58,7 +58,7 @@ def times_of(store: rewind.Store, stream: str) -> list[str]:
     times = [median_ms(lambda: store.append(stream, event())), median_ms(lambda: list(store.read(stream, limit=1)))]
     for ordered in False, True:
         with store.subscribe(after=rewind.NOW, ordered=ordered) as events:
-            times.append(median_ms(lambda events=events: (store.submit(stream, event()), next(events))))
+            times.append(median_ms(lambda: (store.submit(stream, event()), next(events))))
         store.append(stream, event())  # The next subscription must not get an event that is still in flight.
     return times
 

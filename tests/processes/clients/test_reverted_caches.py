@@ -1,16 +1,20 @@
 """A cached state keeps no event that a revert of the disks has lost, although new events get the same positions."""
 
 import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from signal import SIGSTOP
 
 import pytest
 from app_examples.domain import CODEC, WAIT_S, Added, Rang, add, append, commands_on, count, evolve
-from app_examples.twins import DIFFERENT, plant_era_that_outlasts_a_revert, twins_on
+from app_examples.twins import DIFFERENT, plant_era_that_outlasts_a_revert, stop_clock, twins_on
 from eventsourcing.application import Application
 from eventsourcing.domain import Aggregate, event
 from eventsourcing.persistence import ProgrammingError
 from real_nodes.runbook import put_back, take_snapshot
+from waiting import until
 
 import rewind
 from rewind.app import AsyncCommands, Erased, Reactor, Timer, Timers
@@ -102,6 +106,37 @@ def test_a_guess_that_ignores_a_revert_is_found(make_cluster, monkeypatch):
 
     with pytest.raises(AssertionError, match=DIFFERENT):
         compare_speculative_commands(make_cluster(1, partitions=1).serve(), monkeypatch)
+
+
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_a_guess_that_waits_during_a_revert_is_not_stored_from_a_lost_state(cluster, monkeypatch, is_sent):
+    clock, is_reverted = stop_clock(monkeypatch), threading.Event()
+    with rewind.connect(cluster.url, timeout=WAIT_S) as store, ThreadPoolExecutor() as pool:
+        commands, engine = commands_on(store, speculative=True), store._engine
+        append(store, "other", 0)  # The snapshot has the client's session.
+        take_snapshot(cluster, cluster.nodes[0])
+        with rewind.connect(cluster.url, timeout=WAIT_S) as other:
+            append(other, "s", 1000)
+        commands.load("s")
+        clock.now_s += 2
+        cluster.signal(cluster.nodes[0], SIGSTOP)
+
+        def double(state):
+            if not is_sent:
+                is_deciding.set()
+                is_reverted.wait(WAIT_S)
+            return [Added(2 * state[-1].n)]
+
+        is_deciding = threading.Event()
+        outcome = pool.submit(commands.execute, "s", double, timeout=WAIT_S)
+        until(lambda: engine.core.writing or is_deciding.is_set())
+        engine.run_in_core(lambda _: is_reverted.wait(WAIT_S))  # Another writer reaches the node first.
+        revert(cluster)
+        with rewind.connect(cluster.url, timeout=WAIT_S) as other:
+            append(other, "s", 1)
+        is_reverted.set()
+
+        assert outcome.result().state == commands.load("s").state == [Added(1), Added(2)]
 
 
 class Account(Aggregate):

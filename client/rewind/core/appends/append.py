@@ -63,6 +63,15 @@ class Deduplicator(Protocol):
         """Record that a caller got `OutcomeUnknown` for an append."""
 
 
+class GuessedVersion(int):
+    """An expected version that stands for known events only within `era`; see `Core.era`.
+
+    Its append expires when that era ends, and so is never sent to a cluster that may have other events.
+    """
+
+    era: int
+
+
 class Append(Call[Result]):
     """One append, of about `size` bytes. `many`: its result is a list, one item per part.
 
@@ -74,6 +83,7 @@ class Append(Call[Result]):
         "_parts",
         "condition",
         "deletion",
+        "era",
         "given",
         "idempotent",
         "many",
@@ -115,6 +125,7 @@ class Append(Call[Result]):
         self.marks: dict[str, int] | None = None
         self.deletion: DeletionRequest | None = None  # set if its only event is a tombstone
         self.condition: ConditionRow | None = None  # see `rewind.core.appends.conditions`
+        self.era = 0  # that of its `GuessedVersion`, if any
         self.size = size
         self.given = given
         self.previous_attempt: AppendAttempt | None = None  # set for a retry after `OutcomeUnknown`

@@ -36,6 +36,7 @@ def plant_era_that_ignores_expiry(monkeypatch):
 
 def plant_era_that_outlasts_a_revert(monkeypatch):
     monkeypatch.setattr(core.Core, "era", lambda own, context, _: int(context not in own.routing.expiring))
+    monkeypatch.setattr(core.Core, "_expire_guesses", lambda *_: None)
 
 
 def _decide(kind, number, state):

@@ -133,6 +133,7 @@ nav:
       - performance/costs.md
       - performance/large-store.md
       - performance/growth.md
+      - performance/operations.md
   - Internals:
       - internals/index.md
       - internals/terms.md

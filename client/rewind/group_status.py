@@ -10,11 +10,20 @@ from rewind.events import Event
 class GroupPartition:
     """A consumer group's state in one partition.
 
-    `owner`: the ID of the member that holds it, or None. `epoch` rises with each change of owner. All positions up to
-    `checkpoint` are acknowledged or parked; `head` is the newest position. The counts are those of `GroupStatus`.
+    Attributes:
+        owner: The ID of the member that holds the partition, or None.
+        epoch: A number that rises with each change of owner.
+        checkpoint: All positions up to this one are acknowledged or parked. With a lag, the oldest unsettled event is
+            at `checkpoint + 1`.
+        head: The newest position.
+        lag: The number of events that are neither acknowledged nor parked.
+        waiting: The number of events that have failed, and are to be delivered again.
+        parked: The number of events that are parked (dead-lettered).
+        replaying: The number of parked events that are to be delivered once more.
+        attempts: How often the oldest unsettled event has failed. It is None if the leader is older than version 0.6.0.
+        retry_in: The seconds until the oldest unsettled event is retried.
 
-    With a lag, the oldest unsettled event is at `checkpoint + 1`. It has failed `attempts` times, and is retried in
-    `retry_in` seconds. `attempts` is None if the leader is older than version 0.6.0. Comparisons ignore these two.
+    Comparisons ignore `attempts` and `retry_in`. `GroupStatus` has the same counts for the whole group.
     """
 
     owner: str | None
@@ -48,9 +57,14 @@ class GroupMember:
 class GroupStatus:
     """A consumer group's progress, from `Store.group_status` or `Store.groups`.
 
-    The counts are events. `lag`: neither acknowledged nor parked. `waiting`: failed, and to be delivered again.
-    `parked`: dead-lettered. `replaying`: parked, and to be delivered once more. `partitions`: the same by partition,
-    for those that the group has started on.
+    Attributes:
+        name: The name of the group.
+        lag: The number of events that are neither acknowledged nor parked.
+        waiting: The number of events that have failed, and are to be delivered again.
+        parked: The number of events that are parked (dead-lettered).
+        replaying: The number of parked events that are to be delivered once more.
+        partitions: The same counts by partition, for the partitions that the group has started on.
+        members: The live members. `Store.groups` leaves them out.
     """
 
     name: str

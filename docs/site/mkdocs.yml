@@ -31,7 +31,7 @@ plugins:
         python:
           paths: [../../client, ../../cluster, ../../node]
           options:
-            docstring_style: null
+            docstring_style: google
             extensions: [doctests.py]
             filters: ["!^_", "!^(begin|fire_due|open_context|logger|removes_events|[A-Z_]+_US)$"]
             inherited_members: true

@@ -17,12 +17,21 @@ from rewind.eventsourcing.snapshots import CONTEXT_SUFFIX
 def forget(application: Application[Any], aggregate_id: UUID | str) -> datetime:
     """Erase the events and snapshots of an aggregate, and remove it from this application object's cache.
 
-    Returns the time that `gone_before` must pass until the content is in no node's files. After an error, call it
-    again. Raises `AggregateNotFoundError` if there never was such an aggregate.
+    After an error, call it again. It needs nodes of 0.3.0, and the permission `--delete` for the application's context
+    and for the context of its snapshots.
 
-    It needs the permission `--delete` for the application's context and that of its snapshots. Without Python, run
-    `rewind erase ID --all` in both. If you erase only the events, the snapshots stay until an application with
-    `--delete` tries to load the aggregate. Snapshots alone may be deleted at any time.
+    Args:
+        application: An application that is stored in Rewind.
+        aggregate_id: The ID of the aggregate.
+
+    Returns:
+        The time that `gone_before` must pass until the content is in no node's files.
+
+    Raises:
+        AggregateNotFoundError: There never was such an aggregate.
+
+    Without Python, run `rewind erase ID --all` in both contexts. If you erase only the events, the snapshots stay until
+    an application with `--delete` tries to load the aggregate. Snapshots alone may be deleted at any time.
 
     A follower that lags may see only the aggregate's later events. With `AGGREGATE_CACHE_FASTFORWARD=n`, another
     process's cache never notices an erasure, so call `forget` there too, or restart that process.

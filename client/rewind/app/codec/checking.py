@@ -20,7 +20,16 @@ _OTHER_VALUE = "\0other"
 
 @dataclass(frozen=True)
 class Finding:
-    """A `problem` of `count` events of one `type`. The first is at `version` of `stream`. `key`: the unread one."""
+    """A problem that `Codec.check` has found in the events of one type.
+
+    Attributes:
+        type: The stored name of the events.
+        problem: The problem in words.
+        count: The number of events that have the problem.
+        stream: The stream of the first such event.
+        version: The version of the first such event.
+        key: The key that no field reads, if that is the problem.
+    """
 
     type: str
     problem: str

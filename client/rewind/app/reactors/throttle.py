@@ -19,15 +19,19 @@ PROBE_S = 1.0  # One more call is allowed this often, so that slow calls do not 
 
 
 class Pause(Exception):  # noqa: N818 - it is no failure
-    """Raised by an effect: the worker begins no call for `seconds`, and then repeats this one. No attempt is used up.
+    """Raised by an effect: the worker begins no call for `seconds`, and then repeats the call that has raised.
 
-    `seconds` may also be the text of a `Retry-After` header, with a number, a date or a Unix time. A text that cannot
-    be read means one second. `date`: the answer's `Date` header, from which a time then counts in place of this
-    machine's clock. A pause lasts at least 0.1 s, and at most a day.
+    The refused call does not count towards `max_attempts`. A pause holds back only this process.
 
-    An event that is refused again waits twice as long as before, up to five minutes, so that others get their turn.
-    A pause holds back this process only. `error` shows it once no call has been accepted for ten seconds.
-    `catch_up` and `settle` wait for a pause of less than ten seconds, and raise a longer one.
+    Args:
+        seconds: The length of the pause, which lasts at least 0.1 s, and at most a day. It may also be the text of a
+            `Retry-After` header, with a number, a date or a Unix time. A text that cannot be read means one second.
+        date: The `Date` header of the service's answer. A time in `seconds` then counts from this date, and not from
+            this machine's clock.
+
+    An event that is refused again waits twice as long as before, up to five minutes, so that other events get their
+    turn. Once no call has been accepted for ten seconds, the worker's `error` is the last `Pause`. `catch_up` and
+    `settle` wait for a pause of less than ten seconds, and raise a longer one.
     """
 
     def __init__(self, seconds: float | str, date: str | None = None) -> None:

@@ -1,4 +1,4 @@
-"""Failures of timers and reactions: which ones end a worker, which ones pass, and the pause before a retry."""
+"""Failures of timers and reactions: which end a worker, which are temporary, and the pause before a retry."""
 
 from random import SystemRandom
 
@@ -22,7 +22,7 @@ JITTER = 0.25
 
 
 def retry_pause_s(failures: int) -> int:
-    """Return the pause after the failure of a timer or a reaction that has failed so often before."""
+    """Return the pause before the retry of a timer or a reaction, given the number of its earlier failures."""
     return min(1 << failures, RETRY_MAX_S)
 
 
@@ -32,10 +32,13 @@ def with_jitter(pause_s: float) -> float:
 
 
 def is_outage(error: Exception) -> bool:
-    """Return whether a reaction has failed because of the cluster's state, so that it counts as no attempt."""
+    """Return whether an error comes from the cluster's state. Such a failure does not count towards `max_attempts`."""
     return isinstance(error, OutcomeUnknown) or (isinstance(error, RewindError) and error.retriable)
 
 
 def is_at_limit(error: Exception | None) -> bool:
-    """Return whether a context's limit has refused a command. Unlike an outage, that has not waited for a timeout."""
+    """Return whether a context's limit has refused a command.
+
+    Unlike an outage, such a refusal can come before the command's timeout, so the worker must slow down by itself.
+    """
     return isinstance(error, StorageFull | Overloaded) and error.limit is not None

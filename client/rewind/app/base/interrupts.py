@@ -1,7 +1,7 @@
 """Interrupts: the exceptions of signal handlers, such as Celery's soft time limit, which can come at any point.
 
-Their class is an ordinary `Exception`. So a clause that blames an exception on an event or a database, or goes on
-without it, first passes an interrupt on.
+An interrupt is an ordinary `Exception`, so `except Exception` catches it. Every such clause that blames the exception
+on an event or a database, or that ignores the exception, must therefore first raise an interrupt again.
 
 If a projection's handler or `after_commit` limits its own time with a signal, it must restore `SIG_DFL` before it ends.
 The exception then counts as that function's failure.
@@ -30,7 +30,10 @@ def is_callers_interrupt(error: BaseException) -> bool:
 
 
 def _handler_arguments(error: BaseException) -> tuple[object, ...]:
-    """Return the arguments of the signal handler that has raised an exception, if any. One is its caller's frame."""
+    """Return the arguments of the signal handler that has raised an exception, if any.
+
+    A signal handler is recognized by the fact that one of its arguments is the frame of its caller.
+    """
     for frame, _ in traceback.walk_tb(error.__traceback__ and error.__traceback__.tb_next):
         names, rest, _, values = inspect.getargvalues(frame)
         others = values.get(rest or "")
@@ -56,7 +59,7 @@ def succeeds(function: Callable[..., object], *arguments: object, **options: obj
 
 @contextmanager
 def ignoring_errors() -> Iterator[None]:
-    """Suppress each `Exception` that is no interrupt."""
+    """Suppress each `Exception` except an interrupt."""
     try:
         yield
     except Exception as error:  # noqa: BLE001 - it is for code that may raise anything

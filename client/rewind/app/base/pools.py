@@ -1,8 +1,8 @@
 """Pools of threads and of tasks, which run jobs in the order of their submission. One caller drives a pool.
 
 After a job has failed, no further job begins, and `wait` raises that failure. A job that returns True has caught a
-failure of the application's code. That may have left a `threading.local` unusable, such as a session of SQLAlchemy, so
-the job's thread runs no other.
+failure of the application's code. That failure may have left a `threading.local` unusable, such as a session of
+SQLAlchemy, so the job's thread runs no further job.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ IDLE_S = 5.0  # An idle thread ends by itself, so it keeps no process alive if a
 
 
 class Threads:
-    """Up to `size` threads, which `run` the jobs. A signal handler may raise at any point of the caller.
+    """Up to `size` threads, which `run` the jobs. A signal handler may raise anywhere in the calling thread.
 
     A `ThreadPoolExecutor` is not safe against that, and refuses all work once the main thread has ended.
     """
@@ -50,7 +50,7 @@ class Threads:
     def _serve(self) -> None:
         must_end = False
         while not must_end and (job := self._next_job()):
-            try:  # One job's variables must not reach the next.
+            try:  # One job's context variables must not reach the next job.
                 must_end = contextvars.Context().run(self._run, job()) is True
             except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
                 self._error = self._error or error
@@ -93,7 +93,10 @@ class Threads:
                     return None
 
     async def wait(self, most: int = 0) -> int:
-        """Wait until at most so many jobs are pending, and return how many. A failure waits for the running jobs."""
+        """Wait until at most `most` jobs are pending, and return how many are.
+
+        If a job has failed, its error is raised once the other running jobs have ended.
+        """
         with self._changed:
             self._awaited = most
             self._changed.wait_for(lambda: not self._running if self._error else self._pending <= most)
@@ -113,7 +116,11 @@ class Threads:
 
 
 class Tasks:
-    """Up to `size` tasks. Unlike a `TaskGroup` whose child fails, it neither swallows nor leaves a cancellation."""
+    """Up to `size` tasks, which run the jobs.
+
+    When a child of a `TaskGroup` fails, the group may swallow a cancellation of the calling task, or leave one pending.
+    This pool does neither.
+    """
 
     def __init__(self, size: int) -> None:
         self._size = size
@@ -141,7 +148,7 @@ class Tasks:
             self._changed.set()
 
     async def wait(self, most: int = 0) -> int:
-        """Wait until at most so many jobs are pending, and return how many. A failure is raised at once."""
+        """Wait until at most `most` jobs are pending, and return how many are. A job's failure is raised at once."""
         while not self._failed and (self._jobs or len(self._running) > most):
             self._changed.clear()
             await self._changed.wait()

@@ -28,7 +28,7 @@ class SimulatedClock:
             self.reached = None
 
     def advance(self, time: datetime) -> None:
-        """Jump to a time, unless that has passed."""
+        """Jump to a time, unless the clock has already passed that time."""
         if self.now and time > self.now:
             self.now, self.is_real, self.reached = time, False, max(time, self.reached or time)
 
@@ -61,7 +61,10 @@ def present(store: object) -> datetime:
 
 
 def as_simulated(store: object, event: Event) -> Event:
-    """Return an event with its simulated time. That is the present, because the clock waits for all reactions."""
+    """Return an event with its simulated time.
+
+    That time is the simulated present, because the clock advances only after all reactions to earlier events.
+    """
     if not (clock := _existing_clock(store)) or not (now := clock.now):
         return event
     if clock.is_real and event.time <= now:  # It was stored before the call.

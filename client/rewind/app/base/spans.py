@@ -11,7 +11,10 @@ T = TypeVar("T")
 
 
 class _StandInError(Exception):
-    """Tells a span of a failure, with its class's name and its traceback. Its message may quote personal data."""
+    """A stand-in that tells a span of a failure.
+
+    It has the class name and the traceback of the real error, but not its message, which may quote personal data.
+    """
 
 
 def span_opener(runtime: Runtime) -> Any:

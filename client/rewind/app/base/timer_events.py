@@ -22,14 +22,14 @@ _decode = msgspec.json.Decoder(dict[str, datetime]).decode
 
 @dataclass(frozen=True)
 class Timer:
-    """Among a decision's events, it sets or replaces the stream's timer `name`. `at` needs a time zone.
+    """A timer. Among a decision's events, it sets or replaces the stream's timer `name`. `at` needs a time zone.
 
     A stream has at most 64 timers. `at` is converted to UTC. If a daily timer's local hour may be skipped when the
     clocks change, such as 02:30, set the hour again each day with `replace(hour=2, minute=30)`.
 
     An append that changes timers begins with a `$timers` event, which readers without a type filter see. A timer beyond
     the context's `max_age` fires only if its stream writes its timers again in time. The worker warns of such a timer,
-    and of one that was lost.
+    and also of a timer that was lost.
     """
 
     name: str
@@ -103,7 +103,8 @@ def timers_to_write(
 ) -> dict[str, datetime] | None:
     """Return the content of a decision's `$timers` event, or None if it needs none."""
     timers, changes = dict(pending), [each for each in decision if isinstance(each, Timer)]
-    start = max([now, *(each.at for each in changes[:1] if isinstance(each, Fired))])  # A test may fire early.
+    # A test may fire a timer before its time. Delays then count from that timer's time.
+    start = max([now, *(each.at for each in changes[:1] if isinstance(each, Fired))])
     for change in changes:
         if isinstance(change, _Cancel):
             timers.pop(change.name, None)
@@ -122,7 +123,7 @@ def encode_timers(timers: Mapping[str, datetime]) -> bytes:
 
 
 def timers_in(event: Event) -> dict[str, datetime]:
-    """Return the timers of a `$timers` event. A malformed one has none, so that it cannot stop all other timers."""
+    """Return the timers of a `$timers` event. A malformed event has none, so that it cannot stop the worker."""
     if event.erased:
         return {}
     try:

@@ -12,8 +12,10 @@ from rewind.app.codec.layouts import Layout
 from rewind.app.codec.probing import REMOVED, Probe, parse, parts_of
 from rewind.events import Event
 
-FINDINGS_MAX = 1000  # of each kind; if keys are data after all, there may be one for each event
-KEYS_MAX = 1000  # of one object; each takes two reads of the whole event, and no class has so many fields
+# The limit for each kind of finding. If keys are data after all, there may be a finding for each event.
+FINDINGS_MAX = 1000
+# The limit for the keys of one object. Each key takes two reads of the whole event, and no class has so many fields.
+KEYS_MAX = 1000
 FORMS_MAX = 10_000  # The results for so many different objects are remembered, which take a few megabytes.
 _OTHER_VALUE = "\0other"
 

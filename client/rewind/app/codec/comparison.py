@@ -56,7 +56,8 @@ class Comparison:
         if extra := getattr(record, "__pydantic_extra__", None):
             others = copy if is_json else copy.__pydantic_extra__ or {}
             if not self.is_same(extra, {key: others[key] for key in extra if key in others}):
-                changed.append("model_extra")  # Their names are data.
+                # The names of extra fields are data, so they must not appear in a message.
+                changed.append("model_extra")
         return changed
 
     def is_same(self, value: Any, copy: Any, rivals: Rivals = ()) -> bool:
@@ -74,7 +75,8 @@ class Comparison:
                 return False
             return self._is_kept(value, copy) if is_record else self._is_held(value, copy)
         is_kept = True
-        if is_id_type(type(value)) and is_id_type(type(copy)):  # Neither its class nor its attributes are stored.
+        # Only the plain value of an ID is stored, so its class and its attributes must come back by themselves.
+        if is_id_type(type(value)) and is_id_type(type(copy)):
             own = getattr(copy, "__dict__", {})
             is_kept = type(value) is type(copy) and all(self.is_same(getattr(value, k, None), own[k]) for k in own)
         return is_kept and self._is_same_plain(_plain(value), _plain(copy), rivals)
@@ -161,7 +163,7 @@ def lost_field(record: Any, copy: Any) -> str | None:
     """Return the first field of a record that its copy has with another value or class."""
     try:
         changed = _RoundTrip().changed_fields(record, copy)
-    except RecursionError:  # `==` reaches four times as deep.
+    except RecursionError:  # `==` can compare objects that are nested four times as deeply.
         names = [field.name for field in stored_fields(type(record)) or ()]
         changed = [name for name in names if getattr(record, name, None) != getattr(copy, name, None)]
     return changed[0] if changed else None

@@ -1,7 +1,8 @@
 """Layouts: the keys under which a class stores its fields, as the schema of its decoder has them.
 
 The schemas of pydantic and msgspec have resolved what annotations only imply: alias generators, type variables,
-`NewType` and forward references. Getting one completes a model, so that waits until events are read.
+`NewType` and forward references. Getting a model's schema forces pydantic to complete the model, so schemas are fetched
+only when events are read.
 """
 
 from collections.abc import Iterator, Mapping
@@ -83,7 +84,7 @@ class Layout:
             self.values.append(Slot("", set(), schema.get("values_schema", _ANY), self._references))
         elif kind in _OPEN:  # `SkipValidation` and `PlainValidator` keep the declared type only for writing.
             return _schemas_in(schema.get("serialization", {}).get("schema"))
-        elif kind != "json":  # No path leads into a text.
+        elif kind != "json":  # No path leads into JSON that is stored within a text.
             return [each for key in _INNER for each in _schemas_in(schema.get(key))]
         return []
 

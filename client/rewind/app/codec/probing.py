@@ -22,7 +22,9 @@ Place = tuple[object, ...]  # the attributes, keys and indexes that lead to a pa
 Parts = dict[Place, str]
 Member = tuple[dict[str, Any], str]  # an object of the parsed JSON, and one of its keys
 
-ITEMS_MAX = 16  # A list whose items mean different things is short. Each takes a read of the whole event.
+# Only this many items of a list are probed, because each takes a read of the whole event. A list whose items mean
+# different things is short.
+ITEMS_MAX = 16
 REMOVED = object()
 _OTHER_TEXT = str.maketrans(
     string.ascii_letters + string.digits, string.ascii_letters[1:] + "a" + string.digits[1:] + "1"
@@ -50,7 +52,8 @@ def parts_of(value: Any, place: Place = ()) -> Iterator[tuple[Place, str]]:
         inner = dict(enumerate(sorted(value, key=repr) if isinstance(value, set | frozenset) else value))
     elif isinstance(value, Mapping):
         inner = value
-    elif not any("__repr__" in vars(cls) for cls in type(value).__mro__[:-1]):  # Its text would be its address.
+    elif not any("__repr__" in vars(cls) for cls in type(value).__mro__[:-1]):
+        # Without a `__repr__` of its own, the object's text would be its memory address.
         inner = getattr(value, "__dict__", {})
     else:
         yield place, str(bytes(value) if isinstance(value, msgspec.Raw) else value)
@@ -74,7 +77,10 @@ class Probe:
         self._varying = first.keys() - self.parts.keys()
 
     def changes(self, member: Member, value: object) -> set[Place] | None:
-        """Return the parts that change if a member has another value or is `REMOVED`. None: it is then unreadable."""
+        """Return the parts that change if a member has another value or is `REMOVED`.
+
+        The result is None if the changed data cannot be read.
+        """
         holder, key = member
         changed = {name: each for name, each in (holder | {key: value}).items() if each is not REMOVED}
         if (parts := self._read_with(holder, changed)) is None:
@@ -119,7 +125,7 @@ def is_plain(member: Member) -> bool:
 
 
 def other_value(value: Any) -> Any:
-    """Return a value of the same type in which all has changed."""
+    """Return a value of the same type that differs in every part."""
     match value:
         case bool():
             return not value

@@ -29,7 +29,9 @@ from rewind.app.codec.probing import (
     parts_of,
 )
 
-MEMBERS_MAX = 1024  # Each is probed with a few reads of the whole event. With more, the value counts as stored.
+# Each member of the JSON is probed with a few reads of the whole event. If an event has more members, the value counts
+# as stored.
+MEMBERS_MAX = 1024
 TEXT_MIN = 3  # A shorter text is found within another one by chance.
 _NOTHING = (None, msgspec.UNSET)
 
@@ -46,7 +48,8 @@ def values_at(value: Any, path: str) -> Iterator[object]:
         for item in value:
             yield from values_at(item, path)
         return
-    elif stored_fields(type(value)) is None and not isinstance(value, tuple):  # A text has a method `title`.
+    elif stored_fields(type(value)) is None and not isinstance(value, tuple):
+        # Only instance attributes count here, because a method, such as `title` of a text, is not a stored value.
         found = getattr(value, "__dict__", {}).get(name)
     elif (found := getattr(value, name, None)) is None or callable(found) or is_default(type(value), name, found):
         return
@@ -76,7 +79,7 @@ def defaults_of(cls: Any) -> dict[str, object]:
         found = dict(zip(cls.__struct_fields__[::-1], cls.__struct_defaults__[::-1], strict=False))
     for each in stored_fields(cls) or ():
         if isinstance(each.factory, type):
-            with ignoring_errors():  # It may need the other fields.
+            with ignoring_errors():  # The factory may need the other fields as arguments.
                 found[each.name] = each.factory()
     return found
 
@@ -109,14 +112,15 @@ def _is_source(probe: Probe, member: Member) -> bool:
         return {"values"} in found
     if {"values"} in found + effects(near_values(stored)):
         return True
-    # No other value is accepted, as by an enum, or it also holds the owner. All that is left is to look for the text.
+    # Probing has not decided: the class accepts no other value for this member, as with an enum, or the member also
+    # holds the owner. All that is left is to look for the member's text in the values.
     texts = _texts(probe.parts, "values") - _texts(probe.parts, "owner")
     own = [text.casefold() for _, text in parts_of(stored) if not text.startswith("<")]
     return any(text == each or (len(text) >= TEXT_MIN and text in each) for text in texts for each in own)
 
 
 def _is_key_source(probe: Probe, member: Member) -> bool:
-    """Return whether the values repeat a member's key, as if that is an address in a dictionary."""
+    """Return whether the values repeat a member's key, as when an address is the key of a dictionary."""
 
     def shows(parts: Parts, key: str) -> bool:
         return any(key.casefold() in text for text in _texts(parts, "values"))

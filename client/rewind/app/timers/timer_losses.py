@@ -13,7 +13,7 @@ from rewind.errors import RewindError
 from rewind.events import TIMERS_TYPE, Event
 
 RETENTION_CHECK_S = 60.0  # the longest delay in noticing a change of `max_age`
-WARNINGS_MAX = 100  # Without a `:`, each timer may be of its own kind.
+WARNINGS_MAX = 100  # A timer's kind is its name up to the first `:`, so names without one may all be different kinds.
 
 
 class TimerLosses:

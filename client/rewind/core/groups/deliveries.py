@@ -47,8 +47,9 @@ class Deliveries:
 
     `is_pooled`: the application takes further events while it works on others, and settles each by itself. A suspect
     then waits for the events in flight, and the next events wait for it. A partition's replays come one at a time, and
-    take turns with its new events. Nothing waits for an event beyond its first `CALL_US`, so a crash can be blamed on
-    the wrong event only beside a slower call. Nothing signals the end of a suspect's waits, so a pool must poll.
+    take turns with its new events. These waits end once the awaited event has been in progress for `CALL_US`. So a
+    crash can be blamed on the wrong event only while a call that is slower than that is running. Nothing wakes the
+    application when a suspect stops waiting, or when other events stop waiting for a suspect, so a pool must poll.
     """
 
     def __init__(
@@ -86,8 +87,8 @@ class Deliveries:
     def take(self, consumer_id: int | None = None, *, in_batch: bool = False) -> HeldEvent | None:
         """Return the next event to deliver, or None while there is none. Call it with the lock held.
 
-        `consumer_id`: the thread or task that gets the event. `in_batch`: the event would be added to a batch.
-        A claim that delivers moves to the end of the schedule. One without events is removed from it.
+        `consumer_id`: the thread or task that gets the event. `in_batch`: the event would be added to a batch. A claim
+        that delivers moves to the end of the schedule. A claim without events is removed from the schedule.
         """
         now_us, is_pool_busy = self.clock(), self._is_pool_busy if self.is_pooled else None
         if self._suspect and self._suspect.is_awaited(now_us):
@@ -137,7 +138,9 @@ class Deliveries:
             if claim.may_be_due_earlier:
                 self._wake_core_if_due(claim)
         if self.reread_wait_us():
-            return batch  # Otherwise a slow consumer would get only the partition whose read is the fastest.
+            # The batch waits for the events that are being read again. Otherwise a slow consumer would get only the
+            # partition whose read is the fastest.
+            return batch
         while len(batch) < count_max and (held := self.take(consumer_id, in_batch=bool(batch))) is not None:
             batch.append(held)
             if (add is not None and not add(held)) or held.claim.goes_alone(held):
@@ -311,9 +314,11 @@ def _blame(failure: Failure, delivered: list[HeldEvent]) -> list[tuple[HeldEvent
     if first.batch_size:
         return [(held, Blame.SHARED) for held in (*involved, *batch)]
     if len(involved) > 1:
-        # Few are blamed, because a loop that collects its own batch would have to wait while each suspect is isolated.
+        # Only replays and the events in local variables are blamed, because a loop that collects its own batch would
+        # have to wait while each suspect is isolated.
         return [(held, Blame.SHARED) for held in involved if held.replayed or id(held.event) in variable_ids]
-    # A loop variable refers to the newest event whichever has failed, so finding that one proves less.
+    # A loop variable refers to the newest event, whichever event has failed. So if the frame refers to the newest
+    # event, that event is only likely to be the cause.
     is_newest = all(held.number < first.number for held in batch)
     return [(first, Blame.LIKELY if is_newest else Blame.CERTAIN)]
 

@@ -4,10 +4,10 @@ The innermost frame of the traceback that refers to delivered events was process
 tasks held at that moment are not blamed. Ctrl-C, `SystemExit` and task cancellation are deliberate, so they blame no
 event.
 
-After those or a normal `close`, events in flight are redelivered with the same attempt number. If an exception leaves
-the `with` block and no frame holds an event, each partition's first event in flight is suspected. An event counts as
-part of a batch if its frame held several, or if it is the last of several that its thread or task has in flight. A
-replayed event that crashes its consumer is parked again at once.
+After such a deliberate exception or a normal `close`, events in flight are redelivered with the same attempt number. If
+an exception leaves the `with` block and no frame holds an event, each partition's first event in flight is suspected.
+An event counts as part of a batch if its frame held several, or if it is the last of several that its thread or task
+has in flight. A replayed event that crashes its consumer is parked again at once.
 """
 
 from collections import deque
@@ -65,7 +65,7 @@ def find_failures(error: BaseException, delivered: Collection[Event], kind: type
 def describe(error: BaseException) -> str:
     """Return an exception as one line."""
     described = TracebackException(type(error), error, None, compact=True)
-    described.__notes__ = None  # they would follow the line that names the error
+    described.__notes__ = None  # Notes would follow the line that names the error, which must be the last.
     *_, last = described.format_exception_only()
     return " ".join(last.split())
 

@@ -24,7 +24,7 @@ class IncomingRanges:
         self._waiting: deque[Batch] = deque()
 
     def put(self, batch: Batch) -> bool:
-        """Queue a range. One without events only extends the previous range; return False if there is none."""
+        """Queue a range. A range without events only extends the previous one; return False if none is queued."""
         if batch.rows.count:
             self._waiting.append(batch)
         elif self._waiting:

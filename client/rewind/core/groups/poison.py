@@ -19,7 +19,8 @@ from rewind.core.groups.window import E, EventState, OpenEvent
 # A suspect is isolated, and a claim with suspects delivers serially, for this long. That covers some hundred events,
 # more than an owner settles between two reports.
 ISOLATION_US = 1_000_000
-# In a pool, nothing waits for an event that has been in progress for this long. The manual gives a call the same time.
+# In a pool, other deliveries stop waiting for an event once it has been in progress for this long. The manual states
+# the same time for a call.
 CALL_US = 5_000_000
 SERIAL_NOT_BEGUN, SERIAL_OVER = NEVER_US, 0  # `serial_until_us` before and after the period of serial delivery
 

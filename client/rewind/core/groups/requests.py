@@ -102,8 +102,8 @@ class PendingMember:
 
 def heartbeat(spec: MemberSpec, holds: Sequence[int], *, leaving: bool) -> Request:
     """Return a heartbeat request. Its result is an `AssignmentIs`. `holds`: the partitions held or being claimed."""
-    # The coordinator compares the members' filters. One with very many types is left out, because it would not fit into
-    # the request.
+    # The coordinator compares the members' filters. A filter with very many types is left out, because it would not fit
+    # into the request.
     is_short = sum(map(len, spec.event_filter.types or ())) <= WANTED_BYTES_MAX
 
     def make(number: int, deadline_us: int) -> AttendGroup:
@@ -258,7 +258,8 @@ def _backlog_gap(backlog: Backlog, chunk: StreamChunk) -> BacklogGap | None:
     )
     if is_forgotten:  # The whole stream has expired. A new stream of that name has only later positions.
         return BacklogGap(Missing.EXPIRED, chunk.first_version, chunk.expired + 1, chunk.version)
-    # Behind the watermark, a stream that begins with the backlog's version may be a new one that has lost its start.
+    # The backlog's position must not have expired either. If it has, a stream that begins with the backlog's version
+    # may be a new stream of that name which has lost its start.
     if backlog.version >= chunk.first_version and backlog.position > chunk.expired:
         return None
     # Events that are both expired and truncated may have expired first, which the group must not miss silently.

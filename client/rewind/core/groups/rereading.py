@@ -9,7 +9,10 @@ from rewind.events import Event
 
 
 class Rereading:
-    """The read that a claim's delivery waits for, if any. The member sends `request`, which then comes to `ended`."""
+    """The read that a claim's delivery waits for, if any.
+
+    The member sends `request`, and passes it to `ended` once it has succeeded or failed.
+    """
 
     def __init__(self, rereader: Rereader) -> None:
         self.request: Request | None = None
@@ -21,7 +24,10 @@ class Rereading:
         self._has_failed = False  # other claims do not wait for the repetition of a failed read
 
     def find(self, event: Event, now_us: int, *, is_replay: bool) -> tuple[Event, CopyLease] | Missing | None:
-        """Return an event as it was read again, or None if the member has to read it or to end."""
+        """Return an event as it was read again.
+
+        None means that the member must first send `request`, or that it must end because the event has expired.
+        """
         try:
             found = self._rereader.find(event, now_us)
         except EventsDeleted:

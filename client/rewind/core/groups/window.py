@@ -84,7 +84,8 @@ class Window(Generic[E]):
 
     `open`: the events by position. `queues`: the events of each stream, of which only the first can be delivered.
     `unread`: the part of each stream's backlog that is not in its queue. Once a backlog's last events are in the queue,
-    its entry stays as an empty range, with `version` beyond `last_version`. `size_bytes`: the open events' content.
+    the backlog's entry in `unread` stays as an empty range, with `version` beyond `last_version`. `size_bytes`: the
+    open events' content.
     """
 
     def __init__(self, size: int, backlogs: list[Backlog], bytes_max: int = OPEN_BYTES_MAX) -> None:

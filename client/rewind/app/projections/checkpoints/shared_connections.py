@@ -31,7 +31,11 @@ class Turns:
             await pause_for_lock(self._runtime, end_s)
 
     async def after_begin(self, tx: object, turn: ExitStack) -> None:
-        """Wait for the connection that `begin` has returned. Giving up would roll back its user's transaction."""
+        """Wait for the connection that `begin` has returned.
+
+        The wait has no limit, and delays a cancellation, because leaving `begin` would roll back the transaction of the
+        connection's current user.
+        """
         self.pool = single_connection_pool(tx)
         connection = self.pool or tx
         if self._first is None:
@@ -54,5 +58,6 @@ class Turns:
             return True
         if _owners.setdefault(id(connection), caller) is not caller:
             return False
-        turn.callback(lambda: _owners.pop(id(connection)))  # Its reference keeps the `id` from being reused.
+        # The callback refers to the connection, which keeps the connection's `id` from being reused.
+        turn.callback(lambda: _owners.pop(id(connection)))
         return True

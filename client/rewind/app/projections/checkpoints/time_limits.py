@@ -15,7 +15,7 @@ from rewind_cluster.util.interruptible import InterruptibleFuture
 
 T = TypeVar("T")
 
-OVERDUE_MAX = 32  # Each holds a thread and a connection, so frequent calls during an outage must not pile them up.
+OVERDUE_MAX = 32  # Each overdue call holds a thread and a connection, so such calls must not pile up during an outage.
 
 
 class TimeLimits:

@@ -1,5 +1,6 @@
-"""Links resolve, the menu has every page, captions are file names, and the generated pages are current."""
+"""Links resolve, the menu has every page, captions are file names, and generated pages and examples are current."""
 
+import inspect
 import re
 from collections import Counter
 from collections.abc import Iterator
@@ -9,7 +10,7 @@ from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 import pytest
-from manual import ROOT, block_names, is_shown, pages
+from manual import ROOT, block, block_names, is_shown, pages
 from markdown_it import MarkdownIt
 from markdown_it.tree import SyntaxTreeNode
 
@@ -109,3 +110,16 @@ def test_the_generated_pages_are_current(monkeypatch):
 
     for page, text in import_module("reference").generated_pages().items():
         assert page.read_text("utf-8") == text, "run `python docs/site/reference.py`"
+
+
+def test_the_first_change_of_a_contributor_makes_its_test_pass():
+    shown, changed = {}, {}
+    exec(block("contributing-test"), shown)  # noqa: S102 - our own text
+    source = inspect.getsource(shown["format_age"]).replace("in ((", 'in ((604_800, "w"), (')
+    test = shown["test_an_age_of_weeks_is_shown_in_weeks"]
+
+    with pytest.raises(AssertionError):
+        test()
+    exec(source, changed)  # noqa: S102 - our own code
+    shown["format_age"] = changed["format_age"]
+    test()

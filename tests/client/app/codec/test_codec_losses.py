@@ -250,14 +250,14 @@ def test_the_examples_of_the_manual_run(url, tmp_path, monkeypatch):
 
     page = runpy.run_path(str(tmp_path / "page.py"))
     with page["store"] as store:
-        report = Codec(renamed, names={renamed: "Paid"}).check(store.read("order-1"))
-        store.append("order-2", NewEvent("Ordered", b'{"buyer": "Bob", "at": "2026-03-01T09:00:00Z"}'))
-        store.erase("order-2", ALL)
-        erased, tombstone = map(page["changed"].decode, store.read("order-2"))
+        report = Codec(renamed, names={renamed: "Paid"}).check(store.read("invoice-1"))
+        store.append("invoice-2", NewEvent("Ordered", b'{"buyer": "Bob", "at": "2026-03-01T09:00:00Z"}'))
+        store.erase("invoice-2", ALL)
+        erased, tombstone = map(page["changed"].decode, store.read("invoice-2"))
 
     assert not report
     [failure] = report.failures
-    assert (failure.type, failure.count, failure.stream, failure.version) == ("Placed", 1, "order-1", 1)
+    assert (failure.type, failure.count, failure.stream, failure.version) == ("Placed", 1, "invoice-1", 1)
     assert [(each.type, each.key) for each in report.unread] == [("Paid", "cents")]
     assert (erased, erased.current_type, tombstone.type) == (Erased("Ordered"), "Placed", "$erased")
 

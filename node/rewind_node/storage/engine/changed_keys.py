@@ -6,24 +6,20 @@ costs only time.
 """
 
 from bisect import bisect_left, bisect_right
-from typing import Any
-
-from rewind_node.storage.base.tables import TABLE_END
 
 
 class ChangedKeys:
-    """The changed ranges. For each table that has any, `tables` has their lowest and their highest keys, sorted."""
+    """The changed ranges of each table. A range includes both its ends, and no two ranges overlap.
+
+    For each table that has any, `tables` has two sorted lists: the ranges' lowest keys, and their highest keys. For
+    example, the ranges a-c and m-p are `([a, m], [c, p])`. Adding b-n merges them into `([a], [p])`.
+    """
 
     def __init__(self) -> None:
         self.tables: dict[str, tuple[list[bytes], list[bytes]]] = {}
 
-    def add(self, name: str, table: str, *arguments: Any) -> None:
-        """Record a change of `LmdbWriter`."""
-        low, high = b"", TABLE_END
-        if name == "put":
-            low, high = min(arguments[0])[0], max(arguments[0])[0]
-        elif name == "delete_range":
-            low, high = arguments[:2]
+    def add(self, table: str, low: bytes, high: bytes) -> None:
+        """Record that keys from `low` to `high` may have changed, and merge the ranges that this one overlaps."""
         lows, highs = self.tables.setdefault(table, ([], []))
         merged = slice(bisect_left(highs, low), bisect_right(lows, high))
         lows[merged], highs[merged] = [min([low, *lows[merged]])], [max([high, *highs[merged]])]

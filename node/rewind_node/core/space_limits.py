@@ -1,11 +1,17 @@
 """The limits on the entries that a follower stores while its disk is short of space.
 
 A leader refuses appends only once no majority has room, so a single follower must stop by itself. It stops in three
-steps, and each leaves room for the entries that can free space:
+steps, so that room is left for the entries that can free space. Each step is a flag of `State`, and implies the steps
+before it. Only `update_limits` sets the flags.
 
-1. It refuses appended events, and still stores deletions and all other records.
-2. With the reserve exhausted, it refuses all records of the data partitions.
-3. It stores the entries of partition 0 while the headroom lasts. They tell it of new nodes, and of replicas to delete.
+1. `refuses_events`: the follower refuses appended events, and still stores deletions and all other records. If a
+   message that did not fit began this step, `refused_bytes` is its size, and the step lasts until that size would fit.
+2. `storage_exhausted`: the reserve is exhausted, so the follower refuses all records of the data partitions. It still
+   stores those of partition 0, which tell it of new nodes, and of replicas to delete.
+3. `headroom_exhausted`: the engine's headroom is used up as well, so the follower refuses the records of partition 0.
+
+Raft does the refusing, as `limit_replica` has told it to. Free space is measured only now and then, so between two
+readings `try_take_room` subtracts each message from the last reading. A message that does not fit is dropped.
 
 A log has no holes, so a deletion that follows refused events does not reach that replica.
 """
@@ -25,7 +31,7 @@ from rewind_node.storage.log.log_pieces import PIECE_BYTES
 
 
 def update_limits(state: State, *, is_exhausted: bool) -> None:
-    """Pass the limits that follow from the store's free space on to all replicas."""
+    """Set the flags of the three steps from the store's free space, and pass the limits on to all replicas."""
     space, was_limited = state.store.space, state.refuses_events
     state.storage_exhausted = is_exhausted
     state.headroom_exhausted = is_exhausted and not _fits_headroom(state, 0)
@@ -46,8 +52,12 @@ def limit_replica(state: State, replica: Replica) -> None:
         replica.raft.may_store = has_no_appends if state.refuses_events else None
 
 
-def take_room(state: State, envelope: Envelope) -> bool:
-    """Count a message's entries as stored, or return False if they do not fit. Their leader sends them again.
+def try_take_room(state: State, envelope: Envelope) -> bool:
+    """Take room for a message's entries, or return False if the caller must drop it. Its leader then sends it again.
+
+    Call it once for each message, because it changes the state: it subtracts from `store.space` the entries that Raft
+    will store, and it begins step 1 if the message's events do not fit. Entries that Raft will refuse need no room, so
+    their message passes, and Raft's reply tells the leader that this follower is full.
 
     One batch can hold a whole window of each partition, which may be more than is left of the reserve.
     """
@@ -55,13 +65,13 @@ def take_room(state: State, envelope: Envelope) -> bool:
     if type(message) is not Append:
         return True
     size = _stored_bytes(message.entries)
-    if state.storage_exhausted:
+    if state.storage_exhausted:  # Only partition 0 may still store records, and they go into the headroom.
         is_refused_by_raft = envelope.partition != CONTROL or state.headroom_exhausted
         return is_refused_by_raft or _fits_headroom(state, size)
     if not (state.refuses_events or store.space.allows_events(size) or all(map(has_no_appends, message.entries))):
         state.refused_bytes = size
-        update_limits(state, is_exhausted=False)
-    if state.refuses_events:
+        update_limits(state, is_exhausted=False)  # This begins step 1.
+    if state.refuses_events:  # Raft stores only the entries before the first one with appended events.
         size = _stored_bytes(takewhile(has_no_appends, message.entries))
     if has_room := size <= store.space.free_bytes:
         store.space = store.space.without(size)

@@ -85,7 +85,7 @@ def slow_apply(it: "ActiveFault") -> None:
             it.world.at(it.world.now_us + it.fault.for_us, vars(replica).pop, "_apply", None)
 
 
-def _apply_nothing(host: "Host") -> None:
+def _apply_nothing(host: "Host", _new_bytes: int) -> None:
     host.watch.now_us += APPLY_US
 
 

@@ -1,4 +1,7 @@
-"""Objects as JSON. The bytes must never change: SQL, other languages and retries across an upgrade rely on them."""
+"""Objects as JSON. pydantic serializes its own models, and msgspec serializes all other objects.
+
+The bytes must never change: SQL, other languages and retries across an upgrade rely on them.
+"""
 
 from collections.abc import Callable, Mapping
 from copy import deepcopy
@@ -20,7 +23,7 @@ _ARRAYS = list, tuple, set, frozenset
 
 
 def serialize(value: Any, *, omit_unset: bool) -> bytes:
-    """Return an object as JSON."""
+    """Return an object as JSON. `omit_unset` leaves out the fields of a pydantic model that a reader can restore."""
     if not hasattr(value, "model_dump_json"):
         return _encode(value)
     text: str
@@ -39,23 +42,42 @@ def quiet_serializer(cls: Any) -> Callable[[Any], bytes]:
 
 
 def why_unstorable(event: Any) -> str:
-    """Return which field of an event `serialize` fails at, and the way out. Keys are data, and so are not named."""
-    value, path, advice = event, "", USE_MODEL
+    """Return an error message that names the field at which `serialize` fails, and says what to do about it."""
     if is_model(cls := type(event)):
         dump = partial(event.model_dump_json, warnings=False)
         path = next((name for name in cls.model_fields if not succeeds(dump, include={name})), "model_extra")
         value, advice = getattr(event, path), "give the field a serializer and a validator"
-    while not is_model(cls) and not is_model(type(value)) and len(path) < PATH_LENGTH_MAX:
-        items = [*value, *value.values()] if isinstance(value, dict) else value if isinstance(value, _ARRAYS) else ()
-        parts = [(f".{each.name}", getattr(value, each.name, None)) for each in stored_fields(type(value)) or ()]
-        if not (bad := [part for part in parts or [("[]", each) for each in items] if not succeeds(_encode, part[1])]):
-            break
-        path, value = path + bad[0][0], bad[0][1]
+    else:
+        (path, value), advice = _find_unencodable(event), USE_MODEL
     problem = f"field {path.lstrip('.')} of {cls.__name__} cannot be stored as JSON ({type(value).__name__})"
     return f"{problem}: give a valid text, a number or a dataclass instead, or {advice}"
 
 
+def _find_unencodable(value: Any) -> tuple[str, Any]:
+    """Return the path, such as `.lines[].price`, and the value of the innermost part that msgspec cannot encode.
+
+    The search ends at a pydantic model, because msgspec cannot encode a model, whatever its fields hold.
+    """
+    path = ""
+    while not is_model(type(value)) and len(path) < PATH_LENGTH_MAX:
+        if not (failing := [(step, part) for step, part in _parts(value) if not succeeds(_encode, part)]):
+            break
+        step, value = failing[0]
+        path += step
+    return path, value
+
+
+def _parts(value: Any) -> list[tuple[str, Any]]:
+    """Return a value's fields or items, each after its step in a path. Keys are data, so no step names a key."""
+    if fields := stored_fields(type(value)):
+        return [(f".{field.name}", getattr(value, field.name, None)) for field in fields]
+    if isinstance(value, dict):
+        return [("[]", item) for item in (*value, *value.values())]
+    return [("[]", item) for item in value] if isinstance(value, _ARRAYS) else []
+
+
 def _encode_other(value: object) -> object:
+    """Return what msgspec should encode in place of a value whose type it does not know."""
     if isinstance(value, date):  # Tools that freeze the time return subclasses of `date` and `datetime`.
         return value.isoformat()
     if not is_id_type(type(value)):
@@ -75,7 +97,7 @@ def _with_changed_fields_set(model: Any) -> Any:
     _find_changed(model, changed)
     if not changed:
         return model
-    copies: dict[int, Any] = {}
+    copies: dict[int, Any] = {}  # `deepcopy` records each copy here, under the `id` of its original.
     model = deepcopy(model, copies)
     for original, name in changed:
         copies[id(original)].model_fields_set.add(name)
@@ -83,7 +105,11 @@ def _with_changed_fields_set(model: Any) -> Any:
 
 
 def _find_changed(value: Any, changed: list[tuple[Any, str]]) -> None:
-    """Add the unset fields that must be stored, of all models within a value."""
+    """Add the unset fields that must be stored to `changed`, as (model, name), for all models within a value.
+
+    An unset field must be stored if it contains such a field, if its default depends on the time, or if its value
+    differs from its default.
+    """
     if isinstance(value, Mapping | list | tuple | set | frozenset):
         for item in value.values() if isinstance(value, Mapping) else value:
             _find_changed(item, changed)
@@ -92,14 +118,14 @@ def _find_changed(value: Any, changed: list[tuple[Any, str]]) -> None:
             before = len(changed)
             _find_changed(getattr(value, field.name), changed)
             is_unset = is_model(type(value)) and field.name not in value.model_fields_set
-            if is_unset and (
-                len(changed) > before or reads_clock(field.factory) or not _has_default(value, field.name)
-            ):
+            contains_changed = len(changed) > before
+            if is_unset and (contains_changed or reads_clock(field.factory) or not _has_default(value, field.name)):
                 changed.append((value, field.name))
         _find_changed(getattr(value, "__pydantic_extra__", None), changed)
 
 
 def _has_default(model: Any, name: str) -> bool:
+    """Return whether a model's field has exactly the value that a reader would get as its default."""
     try:
         default = type(model).model_fields[name].get_default(call_default_factory=True)
     except ValueError:  # The factory needs the other fields.

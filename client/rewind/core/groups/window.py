@@ -27,7 +27,30 @@ OPEN_BYTES_MAX = 4 * 1024 * 1024  # this bounds the content of unsettled events;
 
 
 class EventState(Enum):
-    """The state of an event in the window."""
+    """The state of an event in the window. An event enters as `QUEUED`, and only `PartitionClaim` changes its state.
+
+        from        to          caused by    when
+        QUEUED      (advance)   the claim    the event has become the first of its stream
+        QUEUED      ANNOUNCING  take         the event is the next suspect, and no other event is ready
+        QUEUED      (evicted)   the claim    the window is full, and the event is not the first of its stream
+        ANNOUNCING  READY       the cluster  the report with the announcement is confirmed
+        READY       DELIVERED   take         the event's turn has come
+        READY       SETTLED     the claim    the event was read again, and no longer exists
+        DELIVERED   SETTLED     ack          always
+        DELIVERED   WAITING     nack, fail   the event will be retried
+        DELIVERED   PARKING     nack, fail   the event will not be retried
+        DELIVERED   PARKING     park         always
+        WAITING     (advance)   tick         the delay before a retry is over
+        WAITING     PARKING     tick         the delay before another request to park the event is over
+        LOADING     (advance)   end_read     the event's data has arrived
+        LOADING     SETTLED     end_read     the event no longer exists
+        PARKING     SETTLED     the cluster  the event is parked
+        PARKING     WAITING     the cluster  there is no room to park the event
+
+    To *advance* is to take the first of these states that applies: `PARKING` if no attempt is left, `WAITING` if a
+    delay remains, `LOADING` if the data was dropped, `QUEUED` for a suspect, `ANNOUNCING` if the attempt must be
+    announced, and otherwise `READY`. See `rewind.core.groups.poison` for suspects and announcements.
+    """
 
     QUEUED = "behind another event of its stream, or another suspect"
     READY = "may be handed out"
@@ -67,6 +90,7 @@ class OpenEvent:
     suspect: bool = False  # it may have crashed a consumer
     loaded: bool = True  # false while the data of `event` is dropped
     consumer_id: int | None = None  # the thread or task that it was delivered to
+    began_us: int = 0  # in a pool, when the application began its work on the last delivery
     number: int = 0  # its place in the order of the member's deliveries
     batch_size: int = 0  # 0 unless `poll` has delivered it
 

@@ -5,8 +5,9 @@ from typing import Any
 import pytest
 from client_lab.groups import add, positions
 
-from rewind.core.groups.claim import REPLAYS_MAX, UNPARKED_RETRY_US
+from rewind.core.groups.claim import UNPARKED_RETRY_US
 from rewind.core.groups.poison import ISOLATION_US
+from rewind.core.groups.replays import REPLAYS_MAX
 from rewind_cluster.protocol.group_messages import (
     GROUP_LEASE_US,
 )

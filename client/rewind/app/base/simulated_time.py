@@ -3,9 +3,9 @@
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any
 from weakref import WeakKeyDictionary
 
+from rewind.app.base.runtimes import Runtime
 from rewind.events import Event
 from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.util.formatting import EPOCH, MICROSECOND
@@ -42,30 +42,30 @@ _CLOCKS = WeakKeyDictionary[object, dict[object, SimulatedClock]]()  # by a stor
 _CAUSE = ContextVar[tuple[datetime | None, int]]("cause", default=(None, 0))
 
 
-def clock_of(store: Any) -> SimulatedClock:
+def clock_of(runtime: Runtime) -> SimulatedClock:
     """Return a store's simulated clock, which is created if need be."""
-    return _CLOCKS.setdefault(store._engine, {}).setdefault(store._calls.origin, SimulatedClock())  # noqa: SLF001
+    return _CLOCKS.setdefault(runtime.engine, {}).setdefault(runtime.origin, SimulatedClock())
 
 
-def _existing_clock(store: Any) -> SimulatedClock | None:
-    clocks = _CLOCKS.get(store._engine)  # noqa: SLF001
-    return clocks.get(store._calls.origin) if clocks else None  # noqa: SLF001
+def _existing_clock(runtime: Runtime) -> SimulatedClock | None:
+    clocks = _CLOCKS.get(runtime.engine)
+    return clocks.get(runtime.origin) if clocks else None
 
 
-def present(store: object) -> datetime:
+def present(runtime: Runtime) -> datetime:
     """Return the time from which a store's durations count."""
-    if not (clock := _existing_clock(store)):
+    if not (clock := _existing_clock(runtime)):
         return datetime.now(UTC)
     now = clock.now or datetime.now(UTC)
     return max(now, clock.reached or now)
 
 
-def as_simulated(store: object, event: Event) -> Event:
+def as_simulated(runtime: Runtime, event: Event) -> Event:
     """Return an event with its simulated time.
 
     That time is the simulated present, because the clock advances only after all reactions to earlier events.
     """
-    if not (clock := _existing_clock(store)) or not (now := clock.now):
+    if not (clock := _existing_clock(runtime)) or not (now := clock.now):
         return event
     if clock.is_real and event.time <= now:  # It was stored before the call.
         _CAUSE.set((None, 0))
@@ -74,9 +74,9 @@ def as_simulated(store: object, event: Event) -> Event:
     return event._replace(timestamp=(now - EPOCH) // MICROSECOND << COUNTER_BITS)
 
 
-def as_stored(store: object, timestamp: int) -> int | None:
+def as_stored(runtime: Runtime, timestamp: int) -> int | None:
     """Return the stored timestamp that a simulated one stands for, or None for the newest. Others stay as they are."""
-    if not (clock := _existing_clock(store)) or not (now := clock.now):
+    if not (clock := _existing_clock(runtime)) or not (now := clock.now):
         return timestamp
     if timestamp >> COUNTER_BITS != (now - EPOCH) // MICROSECOND:
         return timestamp

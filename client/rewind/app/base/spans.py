@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from rewind.app.base.runtimes import Runtime
 from rewind.events import Event
@@ -17,16 +17,11 @@ class _StandInError(Exception):
     """
 
 
-def span_opener(runtime: Runtime) -> Any:
-    """Return the method `processing` of the store's tracer, or None if there is none."""
-    return getattr(runtime.store._tracing, "processing", None)  # noqa: SLF001 - no public call returns the tracer
-
-
 async def in_span(runtime: Runtime, cause: Event | None, work: Awaitable[T]) -> T:
     """Await work within a span that is linked to the append of its cause, if the store has tracing."""
-    if cause is None or (processing := span_opener(runtime)) is None:
+    if cause is None or runtime.open_span is None:
         return await work
-    with suppress(_StandInError), processing(cause):
+    with suppress(_StandInError), runtime.open_span(cause):
         try:
             return await work
         except Exception as error:  # noqa: BLE001 - raised below

@@ -24,13 +24,13 @@ E = TypeVar("E")
 class _Search:
     """Takes a stream's events from the newest down, until it has `found` the last one of the past state."""
 
-    def __init__(self, store: object, version: int | None, until: datetime | int | None) -> None:
+    def __init__(self, runtime: Runtime, version: int | None, until: datetime | int | None) -> None:
         if version is not None and until is not None:
             raise InvalidArgument("give either version or until, not both")
         if version is not None and (type(version) is not int or not 0 <= version <= VERSION_MAX):
             raise InvalidArgument(f"version {shown(version)} is not a version: give 0 or more, or a time as `until`")
         self._version = math.inf if version is None else version
-        timestamp = None if until is None else as_stored(store, check_until(until))
+        timestamp = None if until is None else as_stored(runtime, check_until(until))
         self._timestamp = math.inf if timestamp is None else timestamp
         self.found: Event | None = None
         self.newest_version = self.oldest_version = 0
@@ -53,7 +53,7 @@ async def load_past(
     timeout_s: float,
 ) -> Outcome[S, E]:
     """Return a stream's state after the event with `version`, or after the last one that was appended by `until`."""
-    stream, search, deadline = check_stream(stream), _Search(runtime.store, version, until), Deadline(timeout_s)
+    stream, search, deadline = check_stream(stream), _Search(runtime, version, until), Deadline(timeout_s)
     reader = runtime.store.read(stream, after=None, reverse=True, timeout=timeout_s)
     await runtime.consume(reader, search.take)
     if version is not None and version > search.newest_version:

@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import Any
 
 from rewind.app.base.logs import log
 from rewind.app.base.runtimes import Runtime, now_s, resolve
@@ -48,7 +47,7 @@ class TimerLosses:
         if now_s() >= self._check_s:
             self._check_s = now_s() + RETENTION_CHECK_S
             with suppress(RewindError):  # A warning must not hold the timers up.
-                contexts: Any = await resolve(self._runtime.store.contexts(timeout=1))
+                contexts = await resolve(self._runtime.store.contexts(timeout=1))
                 self._max_age = next((each.max_age for each in contexts if each.number == context), None)
         return self._max_age
 

@@ -79,13 +79,17 @@ def _quick_starts(pytestconfig: pytest.Config) -> Iterator[None]:
         yield
 
 
-@pytest.fixture
-def quiet_logs() -> Iterator[None]:
-    """Keep the cores' log lines out of the tests' output."""
-    before = structlog.get_config()
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(50))
+@pytest.fixture(autouse=True)
+def _default_logging() -> Iterator[None]:
+    """Undo a test's logging setup. A node's `main` turns on caching, after which loggers keep their first level."""
     yield
-    structlog.configure(**before)
+    structlog.reset_defaults()
+
+
+@pytest.fixture
+def quiet_logs() -> None:
+    """Keep the cores' log lines out of the tests' output."""
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(50))
 
 
 @pytest.fixture(scope="session")

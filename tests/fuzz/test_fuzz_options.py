@@ -122,7 +122,6 @@ def test_a_configuration_file_that_cannot_be_read_is_reported_in_one_line(tmp_pa
 
 @pytest.mark.parametrize("address", ["_a:7071", "_a.b:7071", "_:1", "-a:1", ".:1"])
 def test_an_undialable_address_is_refused_as_an_option_and_only_logged_by_the_transport(address: str) -> None:
-    structlog.reset_defaults()  # other tests filter out all but critical log lines
     transport = Transport("127.0.0.1:0", "127.0.0.1:0")
     try:
         with structlog.testing.capture_logs() as lines:

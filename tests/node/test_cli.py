@@ -2,13 +2,12 @@ import os
 import subprocess
 import sys
 import tomllib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from importlib.metadata import version
 from pathlib import Path
 from types import ModuleType
 
 import pytest
-import structlog
 
 import rewind_cluster
 import rewind_node
@@ -34,12 +33,6 @@ def serve_with(monkeypatch: pytest.MonkeyPatch) -> Callable[[Serve], None]:
         monkeypatch.setitem(sys.modules, "rewind_node.server", server)
 
     return put
-
-
-@pytest.fixture(autouse=True)
-def _logging_as_before() -> Iterator[None]:
-    yield
-    structlog.reset_defaults()
 
 
 def raising(error: Exception) -> Serve:

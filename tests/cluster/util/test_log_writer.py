@@ -11,7 +11,6 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-import structlog
 
 from rewind_cluster.util.log_writer import WAITING_BYTES_MAX, LogWriter, stream_to
 from rewind_node.base import logs
@@ -121,7 +120,6 @@ def test_missing_lines_are_reported_in_the_format_of_the_log(pipe: Pipe, monkeyp
     with stream_to(None, pipe.writing) as stream:
         monkeypatch.setattr(sys, "stderr", stream)
         logs.configure("info", "json", node="n1")
-        structlog.reset_defaults()
         assert isinstance(stream.buffer, LogWriter)
         reported = json.loads(stream.buffer.notice(7))
 

@@ -1,16 +1,9 @@
 import json
-from collections.abc import Iterator
 
 import pytest
 import structlog
 
 from rewind_node.base import logs
-
-
-@pytest.fixture(autouse=True)
-def _logging_as_before() -> Iterator[None]:
-    yield
-    structlog.reset_defaults()
 
 
 def test_json_is_one_object_per_line_with_what_was_bound(capsys: pytest.CaptureFixture[str]) -> None:

@@ -4,7 +4,6 @@ import os
 from pathlib import Path
 
 import pytest
-import structlog
 from structlog.testing import capture_logs
 
 from rewind_node.storage import data_directory
@@ -49,7 +48,6 @@ def test_what_cannot_be_found_out_counts_as_local(tmp_path: Path, mounts: Path, 
 def test_a_node_on_a_remote_file_system_warns_once_and_starts(
     tmp_path: Path, mounts: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    structlog.reset_defaults()  # whatever tests before this one have left
     mounts.write_text(mount(tmp_path, "nfs4"))
     monkeypatch.setattr(data_directory, "MOUNTS", mounts)
 

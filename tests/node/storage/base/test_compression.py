@@ -9,7 +9,6 @@ from contextlib import closing
 from random import Random
 
 import pytest
-import structlog
 from fuzzing.alterations import PARSER_SEEDS, altered
 from node_storage.corruption import with_flipped_bit
 from node_storage.searching import files_with
@@ -164,7 +163,6 @@ def test_random_rows_are_seldom_tried_and_text_among_or_after_them_is_compressed
 @pytest.mark.parametrize("frame", [FRAME_OF_TEXT[:-2], FRAME_OF_TEXT[:20], b""], ids=["wrong", "cut", "empty"])
 def test_a_frame_that_does_not_give_the_row_back_is_not_stored_and_is_logged_once(monkeypatch, frame):
     monkeypatch.setattr(compression._contexts, "compress", lambda _: frame)
-    structlog.reset_defaults()  # an earlier test may have set a log level
 
     with capture_logs() as logs:
         assert encoded(TEXT * 2, TEXT * 3) == [TEXT * 2, TEXT * 3]

@@ -4,16 +4,12 @@ If the worker is running, the caller only waits for it. Otherwise the caller rea
 Either way, a failure is raised to the caller.
 """
 
-from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable
 
 from rewind.app.base.runtimes import now_s, resolve
-from rewind.app.base.store_access import AnyDelivery, PooledGroup
-from rewind.app.projections.runner import STALL_S, positions_of, present_checkpoint
+from rewind.app.projections.runner import positions_of, present_checkpoint
 from rewind.app.reactors.member import Member
-from rewind.app.reactors.throttle import Pause
-from rewind.blocking.group import postpone
 from rewind.errors import DeadlineExceeded
 from rewind.events import Event
 
@@ -21,19 +17,19 @@ CATCH_UP_POLL_S = 0.02  # a fifth of the time in which acknowledgements reach th
 DELIVERY_WAIT_S = 0.5  # If a stored event has not come after this long, another member may have it.
 
 
-class CatchingUp(ABC):
-    """One caller's wait for the group of `member`."""
+class CatchingUp:
+    """One caller's wait for the group of `member`.
 
-    def __init__(self, member: Member) -> None:
+    `settle_next(wait_s)` returns an event that the caller has settled, or None after a short wait. `report()` tells the
+    cluster how far the caller is, if the caller is a member itself.
+    """
+
+    def __init__(
+        self, member: Member, settle_next: Callable[[float], Awaitable[Event | None]], report: Callable[[], None]
+    ) -> None:
         self._member, self._runtime = member, member.action.runtime
+        self._settle_next, self._report = settle_next, report
         self._settled = Counter[str]()  # by stream, the last position that the caller itself has settled
-
-    @abstractmethod
-    async def _settle_next(self, wait_s: float) -> Event | None:
-        """Return an event that the caller has settled, or None after a short wait."""
-
-    def _report(self) -> None:  # noqa: B027 - optional
-        """Tell the cluster how far the caller is."""
 
     async def reach(self, events: Iterable[Event], timeout_s: float) -> None:
         """Return when the group has settled these new events.
@@ -72,49 +68,4 @@ class CatchingUp(ABC):
                     self._settled[event.stream] = event.position
                     break
                 moved_s = now_s()
-            self._report()
-
-
-class WaitingForWorker(CatchingUp):
-    """Leaves the events to the running worker, and raises what the worker's `failure()` returns."""
-
-    def __init__(self, member: Member, failure: Callable[[], Exception | None]) -> None:
-        super().__init__(member)
-        self._failure = failure
-
-    async def _settle_next(self, wait_s: float) -> None:  # noqa: ARG002
-        if failure := self._failure():
-            raise failure
-        await self._runtime.sleep(CATCH_UP_POLL_S)
-
-
-class ReactingInCaller(CatchingUp):
-    """Reacts to the events in the caller's thread, which may have a test's transaction.
-
-    If a reaction fails, the error is raised and the event is given back, without counting towards `max_attempts`.
-    """
-
-    def __init__(self, member: Member, group: PooledGroup) -> None:
-        super().__init__(member)
-        self._group = group
-
-    async def _settle_next(self, wait_s: float) -> Event | None:
-        deliveries: Sequence[AnyDelivery] = await resolve(self._group.public.poll(1, wait_s))
-        if not deliveries:
-            return None
-        event = deliveries[0].event
-        try:
-            settle = await self._member.handle(deliveries[0], await self._member.types.obstacles([event]))
-        except Exception as error:
-            postpone(deliveries[0], 0)
-            if isinstance(error, Pause) and error.seconds < STALL_S:
-                await self._runtime.sleep(error.seconds)
-                return None
-            self._member.note_cause(error, event)
-            raise
-        settle()
-        return event
-
-    def _report(self) -> None:
-        # Otherwise the positions that the filter has skipped would be reported only with the next heartbeat.
-        self._group.report_now()
+            self._report()  # Otherwise the positions that the filter has skipped would wait for the next heartbeat.

@@ -86,9 +86,9 @@ def evolve(state: State, value: object) -> State:
     return State(state.events + 1, state.cents + value.cents, holds)
 
 
-def commands(store: Any, kind: type = app.Commands) -> Any:
+def commands(store: Any, kind: type = app.Commands, *, speculative: bool = False) -> Any:
     """Return the bank's commands. `kind` is `AsyncCommands` for an asyncio store."""
-    return kind(store, CODEC, lambda: State(0, 0, {}), evolve)
+    return kind(store, CODEC, lambda: State(0, 0, {}), evolve, speculative=speculative)
 
 
 def open_bank(site: Site, store: rewind.Store) -> None:

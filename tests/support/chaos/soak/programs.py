@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 def writer(site: Site, name: str) -> None:
     """Send commands until the soak ends."""
     with site.connect() as store:
-        Writer(site, store).run()
+        Writer(site, store, speculative=name == "writer-a").run()
     site.write(Journal.STOPPED, name)
     threading.Event().wait()
 
@@ -58,7 +58,8 @@ def async_worker(site: Site, name: str) -> None:
 
     async def run() -> None:
         async with rewind.connect_async(credentials=site.credentials("bank")) as store, AsyncExitStack() as stack:
-            commands, mail = bank.commands(store, app.AsyncCommands), partial(asyncio.to_thread, bank.mail, site)
+            commands = bank.commands(store, app.AsyncCommands, speculative=True)
+            mail = partial(asyncio.to_thread, bank.mail, site)
             workers = (
                 app.AsyncReactor(commands, "credit", CODEC, bank.credit, prefix=PREFIX, after=None),
                 app.AsyncEffects(store, "mail", CODEC, mail, prefix=PREFIX, after=None),

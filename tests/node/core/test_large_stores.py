@@ -97,6 +97,17 @@ def test_a_restarted_replica_applies_its_log_in_turns_of_few_events(filled):
     assert max(applied) <= 1000
 
 
+def test_with_the_real_limits_a_turn_applies_a_single_slice_of_small_events(filled):
+    filled.append(8000)
+    filled.cluster.turns(500)
+    filled.follower.crash()
+    filled.follower.start()
+
+    _, applied = filled.events_of_each_turn(filled.follower)
+
+    assert 2000 < max(applied) <= 4000  # A slice has 3,500 of these events.
+
+
 @pytest.mark.usefixtures("small_turns")
 def test_a_follower_applies_all_that_it_logs_in_a_turn_so_that_its_index_keeps_up(filled):
     filled.follower.crash()

@@ -8,6 +8,7 @@ The same holds for a function whose comment `Short form:` names such a file. See
 
 import sysconfig
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial, update_wrapper
 from importlib import import_module
 from pathlib import Path
@@ -46,7 +47,16 @@ def _load() -> ModuleType | None:
     return native if native.built_from() == sources_checksum() else None
 
 
+def _keep_avx512_from_libsodium(native: ModuleType) -> None:
+    """Make the module's symbols global, see `avx512.pxi`. This has no effect once `zmq` has been imported."""
+    with suppress(ImportError, OSError):  # Some builds of Python lack `ctypes`, or cannot load a library with it.
+        ctypes = import_module("ctypes")
+        ctypes.CDLL(native.__file__, ctypes.RTLD_GLOBAL)
+
+
 NATIVE = _load()
+if NATIVE is not None and NATIVE.is_slowed_by_avx512():
+    _keep_avx512_from_libsodium(NATIVE)
 IN_USE = "pure Python" if NATIVE is None else "native module"
 PAIRS: dict[str, Pair] = {}  # All decorated functions by name, so that tests can compare the two implementations.
 

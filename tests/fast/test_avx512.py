@@ -1,0 +1,39 @@
+"""ZeroMQ's encryption does without AVX-512 where that would slow the processor down."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from rewind_cluster.fast import NATIVE
+
+
+def has_early_avx512():
+    flags = Path("/proc/cpuinfo").read_text().split()
+    return "avx512f" in flags and "avx512_vbmi2" not in flags
+
+
+def is_libsodium_answered_by_rewind(program):
+    environment = os.environ | {"LD_DEBUG": "bindings"}
+    ended = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True)
+    return bool(re.search(r"libsodium.* to \S*/_fast\..*sodium_runtime_has_avx512f", ended.stderr))
+
+
+def test_the_native_module_recognizes_the_processor(native):
+    assert native.is_slowed_by_avx512() == has_early_avx512()
+
+
+@pytest.mark.parametrize(
+    "program",
+    ["import rewind", "import rewind_node.__main__, rewind_node.cli, rewind_node.server"],
+    ids=["client or gateway", "node"],
+)
+def test_libsodium_is_told_that_there_is_no_avx512_only_where_that_is_slow(program):
+    assert is_libsodium_answered_by_rewind(program) == (NATIVE is not None and has_early_avx512())
+
+
+def test_a_libsodium_that_was_loaded_first_stays_as_it_is():
+    assert not is_libsodium_answered_by_rewind("import zmq, rewind; zmq.curve_keypair()")

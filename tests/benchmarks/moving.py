@@ -7,7 +7,6 @@ The table has the shape of Message DB's, with ten rows in each stream. Each impo
 
 import asyncio
 import os
-import signal
 import subprocess
 import sys
 import time
@@ -87,7 +86,7 @@ def follow(cluster: LocalCluster, url: str) -> None:
     with psutil.Popen([sys.executable, "-P", "-m", "rewind", *words], stdout=subprocess.PIPE) as process:
         process.stdout.readline()
         signalled_s = time.monotonic()
-        process.send_signal(signal.SIGINT)
+        process.terminate()  # A program that a script has started in the background ignores SIGINT.
         usage, ended_s = finish(process, "import"), time.monotonic()
     click.echo(f"PostgreSQL: {ended_s - began_s:.1f} s, {_describe(usage)}; pause {ended_s - signalled_s:.1f} s")
 

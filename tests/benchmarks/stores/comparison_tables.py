@@ -214,7 +214,7 @@ def draw(results: Results, path: Path) -> None:
     """Draw the main medians as bars."""
     from matplotlib.figure import Figure  # slow to import, and most runs draw nothing
 
-    figure = Figure(figsize=(12.0, 7.0), layout="constrained")
+    figure = Figure(figsize=(12.0, 8.0), layout="constrained")
     for place, measure in enumerate(_measured(results, DRAWN), 1):
         medians = {
             store: median(values)
@@ -229,5 +229,5 @@ def draw(results: Results, path: Path) -> None:
         axes.invert_yaxis()
         axes.set_xlim(right=LABEL_ROOM * max(medians.values(), default=1))
         axes.set_xticks([])
-        axes.set_title(f"{measure.title} ({'more' if measure in THROUGHPUT else 'less'} is better)", fontsize="medium")
+        axes.set_title(f"{measure.title}\n({'more' if measure in THROUGHPUT else 'less'} is better)", fontsize="medium")
     figure.savefig(path)

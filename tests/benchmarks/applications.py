@@ -215,7 +215,8 @@ def main(rounds: int, size: int, workloads: list[str], encrypted: list[str], out
     """Measure a whole application on Rewind and on PostgreSQL."""
     if not workloads and not encrypted:
         raise click.UsageError("name a workload in --workloads or --encrypted")
-    table = [["", "`rewind.app`", "with `speculative`", "`eventsourcing` on PostgreSQL", "ratio", "with `speculative`"]]
+    sides = "`rewind.app`", "with `speculative`", "`eventsourcing` on PostgreSQL"
+    table = [["", *sides, "ratio", "ratio with `speculative`"]]
     figures = {}
     with exit_on_error("applications"):
         for names, suffix in (workloads, ""), (encrypted, ", encrypted"):

@@ -14,7 +14,7 @@ cdef extern from *:
 
     static int has_early_avx512(void) {  /* VBMI2 came with Ice Lake and Zen 4, which do not slow down. */
         unsigned a, b, c, d;
-        return __get_cpuid_count(7, 0, &a, &b, &c, &d) && (b & bit_AVX512F) && !(c & bit_AVX512VBMI2);
+        return __get_cpuid_count(7, 0, &a, &b, &c, &d) && (b & bit_AVX512F) && !(c & 1u << 6);  /* bit 6: VBMI2 */
     }
     #else
     #define has_early_avx512() 0

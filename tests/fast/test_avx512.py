@@ -37,3 +37,28 @@ def test_libsodium_is_told_that_there_is_no_avx512_only_where_that_is_slow(progr
 
 def test_a_libsodium_that_was_loaded_first_stays_as_it_is():
     assert not is_libsodium_answered_by_rewind("import zmq, rewind; zmq.curve_keypair()")
+
+
+ENCRYPT = """
+import ctypes, hashlib, sys
+sodium = ctypes.CDLL(sys.modules[zmq.backend.Socket.__module__].__file__)  # A lookup also searches what it needs.
+assert sodium.sodium_init() >= 0
+for size in range(0, 5000, 61):
+    box = ctypes.create_string_buffer(size + 16)
+    assert sodium.crypto_secretbox_easy(box, b"m" * size, ctypes.c_ulonglong(size), b"n" * 24, b"k" * 32) == 0
+    print(hashlib.sha256(box.raw).hexdigest())
+"""
+
+
+def test_the_encryption_gives_the_same_bytes_with_and_without_avx512():
+    without, usual = (
+        subprocess.check_output([sys.executable, "-c", f"import {modules}{ENCRYPT}"]).split()
+        for modules in ("rewind, zmq", "zmq")
+    )
+
+    assert without == usual
+    assert len(set(usual)) == len(range(0, 5000, 61))
+
+
+def test_a_python_without_ctypes_imports_rewind_and_leaves_libsodium_as_it_is():
+    assert not is_libsodium_answered_by_rewind("import sys; sys.modules['ctypes'] = None; import rewind")

@@ -27,6 +27,7 @@ from workloads import READ_BATCHED, WORKLOADS, Figures, Sizes, measure
 from rewind.bench.fleet import BenchError
 from rewind.bench.machine import sample_machine_load
 from rewind.errors import RewindError
+from rewind_cluster.util.extras import require_extra
 
 STORES: dict[str, type[Servers]] = {
     made.name: made
@@ -86,6 +87,8 @@ def main(
         makers[BaselineServers.name] = partial(BaselineServers, str(baseline.absolute()))
     makers |= {name: STORES[name] for name in stores}
     with exit_on_error("compare"):
+        if output is not None:
+            require_extra("the chart of --output", "bench", "matplotlib")
         load = sample_machine_load([])
         say(f"machine: {load}")
         results = compare(Sizes(seconds, warm_up, events, event_bytes), rounds, makers, workloads)

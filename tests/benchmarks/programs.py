@@ -11,6 +11,7 @@ from typing import TypeVar
 import click
 
 from rewind.errors import RewindError
+from rewind_cluster.util.extras import MissingExtraError
 from rewind_cluster.util.signals import interrupt_on_termination
 from rewind_node.exits import NodeExit
 
@@ -26,7 +27,7 @@ def exit_on_error(program: str) -> Iterator[None]:
     try:
         with interrupt_on_termination():
             yield
-    except (RewindError, NodeExit, OSError) as error:
+    except (RewindError, MissingExtraError, NodeExit, OSError) as error:
         click.echo(f"{program}: {error}".replace("\n", " "), err=True)
         sys.exit(EXIT_ERROR)
     except (KeyboardInterrupt, click.Abort):

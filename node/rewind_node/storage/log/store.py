@@ -263,7 +263,7 @@ class Store:
         return row
 
     def _row_after(self, partition: int, index: int) -> tuple[int, bytes] | None:
-        pair = next(self.engine.scan(layout.log_table(partition), U64.pack(index + 1), layout.NUMBERS_END), None)
+        pair = next(self.engine.scan(layout.log_table(partition), U64.pack(index) + b"\x00", layout.NUMBERS_END), None)
         return None if pair is None else (layout.index_of_key(pair[0]), pair[1])
 
     def entry_position_and_timestamp(self, partition: int, index: int) -> tuple[int, int]:

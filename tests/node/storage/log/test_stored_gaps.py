@@ -66,6 +66,12 @@ def test_a_lost_row_before_a_gap_is_not_taken_for_part_of_it(store, entries):
         store.entries(1, 1, len(entries), 1 << 20)
 
 
+@pytest.mark.usefixtures("entries")
+def test_the_highest_index_that_a_damaged_row_can_name_is_reported_as_missing(store):
+    with pytest.raises(DamagedError, match=f"entry {2**64 - 1} of partition 1 is missing"):
+        store.entry(1, 2**64 - 1)
+
+
 @pytest.mark.parametrize("first", [3, 8, 10])
 @pytest.mark.parametrize("method", ["truncate", "drop_rows_from"])
 def test_a_log_with_a_gap_is_truncated_and_continued(store, entries, method, first):

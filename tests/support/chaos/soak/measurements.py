@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 
 from chaos.nodes import anonymous_bytes
 from chaos.soak.deployment import Deployment
@@ -30,17 +30,18 @@ class Usage:
 
 @dataclass(frozen=True)
 class Window:
-    """The figures of one window. `command_ms` is the median."""
+    """The figures of one window. `command_ms` is the median, and `fixed_work_ms` the mean of `_fixed_work_ms`."""
 
     seconds: int
     commands_per_s: float
     command_ms: float
+    fixed_work_ms: float
     processes: dict[str, Usage]
 
 
 def measure(deployment: Deployment, seconds: int) -> Window:
     """Supervise the deployment for a while, and return its figures."""
-    samples, begun_s = defaultdict(list), time.monotonic()
+    samples, fixed_work_ms, begun_s = defaultdict(list), [], time.monotonic()
     while (ended_s := time.monotonic()) < begun_s + seconds:
         deployment.supervise()
         for name, pid in deployment.pids.items():
@@ -48,6 +49,7 @@ def measure(deployment: Deployment, seconds: int) -> Window:
                 samples[name, pid].append(_sample(pid))
                 for child in map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split()):
                     samples[f"{name} HTTP", child].append(_sample(child))  # Only nodes have a child.
+        fixed_work_ms.append(_fixed_work_ms())
         time.sleep(SAMPLE_S)
     took_s = [float(took) for at, took in deployment.site.read(Journal.COMMANDS) if begun_s <= float(at) < ended_s]
     processes = {}
@@ -56,7 +58,15 @@ def measure(deployment: Deployment, seconds: int) -> Window:
             memory, descriptors, cpu_s = zip(*rows, strict=True)
             cpu_ms = 1000 * (cpu_s[-1] - cpu_s[0]) / max(1, len(took_s))
             processes[name] = Usage(pid, median(memory) / 1e6, median(descriptors), cpu_ms)
-    return Window(seconds, len(took_s) / (ended_s - begun_s), 1000 * median(took_s or [0]), processes)
+    rate = len(took_s) / (ended_s - begun_s)
+    return Window(seconds, rate, 1000 * median(took_s or [0]), mean(fixed_work_ms), processes)
+
+
+def _fixed_work_ms() -> float:
+    """Return the CPU time of work that never changes. On an idle virtual machine, it can still double for minutes."""
+    begun_s = time.thread_time()
+    sorted(map(str, range(10_000)))
+    return 1000 * (time.thread_time() - begun_s)
 
 
 def _sample(pid: int) -> tuple[int, int, float]:
@@ -80,6 +90,7 @@ def comparison(first: Window, last: Window) -> Iterator[str]:
     yield f"The first {first.seconds} s → the last {last.seconds} s:"
     yield f"{'commands a second':20}{pair(first, last, 'commands_per_s')}"
     yield f"{'median command, ms':20}{pair(first, last, 'command_ms', 2)}"
+    yield f"{'fixed work, CPU ms':20}{pair(first, last, 'fixed_work_ms', 2)}"
     yield f"{'process':20}{'memory, MB':^19}{'descriptors':^19}{'CPU ms a command':^19}"
     for name in sorted(first.processes.keys() & last.processes.keys()):
         both = before, after = first.processes[name], last.processes[name]

@@ -13,7 +13,7 @@ from simulator.findings import DISCARDED_TOO_SOON, FALSELY_WELL, LAST_COPY_LOST,
 from simulator.lost_events import is_comparable
 from simulator.network import CALM
 from simulator.plan import Fault, Operation
-from simulator.profiles import draw_plan
+from simulator.profiles import campaign_plan, draw_plan
 from simulator.reverts import DIVERGED
 from simulator.run import run
 
@@ -42,7 +42,14 @@ def test_the_last_copy_is_kept_if_a_gap_of_the_same_term_covers_its_end():
     outcome = run(replace(plan, operations=operations), keep_trace=True)
 
     assert not outcome.findings
-    assert any("its snapshot has other positions" in line for line in outcome.trace_lines)
+    assert any(f"{DIVERGED} partition=2" in line for line in outcome.trace_lines)
+
+
+def test_a_newer_disk_is_kept_if_the_second_history_has_compacted_all_of_the_same_term():
+    outcome = run(campaign_plan(700_345))
+
+    assert not outcome.findings
+    assert outcome.counts["cluster"]["diverged replicas"]
 
 
 @pytest.mark.parametrize("seed", [784_264, 784_354])

@@ -2,10 +2,7 @@
 
 A directory that lacks a witnessed count is usually a snapshot, whose committed entries the leaders all have. But it can
 also be the disk that a snapshot has replaced, and then has the only copy of the events since. Its replicas are stopped,
-so they never meet a conflict.
-
-The last committed entry decides, because its digest covers all entries before it. If that entry is corrupt here, or
-lies inside a leader's gap of the same term, earlier ones are compared instead, in doubling steps.
+so they never meet a conflict. `log_comparison` says which entry decides.
 
 A different digest or term marks the replica as diverged. So does a leader's log that ends before that entry, once the
 others have been in sync for as long as a discard needs. A deposed leader cannot stay that short for so long.
@@ -17,20 +14,19 @@ from dataclasses import dataclass
 from rewind_cluster.entry import Entry
 from rewind_cluster.protocol.peer_messages import EntriesAre, FetchEntries, ReplicaReport
 from rewind_node.network.peers import Link
-from rewind_node.partition.repair import FETCH_REPEAT_US, Repair, are_alike, entry_covering
+from rewind_node.partition.log_comparison import LogComparison
+from rewind_node.partition.repair import FETCH_REPEAT_US, Repair
 from rewind_node.state import State
-from rewind_node.storage.base.page_cache import WAITING
 
 Leaders = Mapping[int, tuple[Link, ReplicaReport]]  # by partition: the link to its leader, and that leader's report
 
 
 @dataclass(slots=True)
 class _Comparison:
-    """One log's comparison with one process, by its `nonce`. The entry at `index` is next, and none is left at 0."""
+    """One log's comparison with one process, by its `nonce`."""
 
     nonce: bytes
-    index: int
-    step: int = 1
+    log: LogComparison
     ask_us: int = 0
 
 
@@ -55,8 +51,9 @@ class OutdatedLogs:
         link, _ = leaders[partition]
         comparison = self._comparisons.get(partition)
         if comparison is None or comparison.nonce != link.nonce:  # Another process may have another history.
-            comparison = self._comparisons[partition] = _Comparison(link.nonce, repair.committed)
-        index = comparison.index
+            log = LogComparison(state.store, partition, repair.committed)
+            comparison = self._comparisons[partition] = _Comparison(link.nonce, log)
+        index = comparison.log.index
         if index <= state.cluster_map.bootstrap_record.fork_index(partition):
             return True
         if comparison.ask_us <= state.now_us:
@@ -71,18 +68,13 @@ class OutdatedLogs:
         if comparison is None or repair is None or repair.diverged or comparison.nonce != link.nonce:
             return
         fork_index = state.cluster_map.bootstrap_record.fork_index(partition)
-        if not message.verified or not fork_index < index <= comparison.index:  # A short log answers with its end.
+        asked = comparison.log.index
+        if not message.verified or not fork_index < index <= asked:  # A short log answers with its end.
             return
-        ours = state.store.engine.cache.attempt((self, partition), entry_covering, state.store, partition, index)
-        if ours is WAITING:
-            return  # The disk reads it for the next answer.
-        theirs = Entry.decode(data)
-        if ours is not None and not are_alike(ours, theirs):
+        if comparison.log.differs(message, Entry.decode(data)):
             self._diverged(repair, index)
-        elif index == comparison.index:
-            is_proved = ours is not None and ours.index == theirs.index
-            comparison.index = 0 if is_proved else index - comparison.step
-            comparison.step, comparison.ask_us = 2 * comparison.step, 0
+        elif comparison.log.index < asked:
+            comparison.ask_us = 0
 
     def mark_longer(self, leaders: Leaders) -> None:
         """Mark the logs that are committed beyond the end of their leaders'. Those leaders must be known as current."""

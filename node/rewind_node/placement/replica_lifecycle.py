@@ -104,7 +104,7 @@ class ReplicaDeletion:
         self._state = state
         self._withdraw = withdraw
         self._start_repair = start_repair
-        self._logs = WithdrawnLogs(state)
+        self._logs = WithdrawnLogs(state, self._postpone)
         self._scheduled: dict[int, int] = {}  # replicas out of service, and when to delete them
         self._intact: set[int] = set()  # scheduled replicas that are not corrupt and still have all their data
         self._poll_us = 0
@@ -140,6 +140,10 @@ class ReplicaDeletion:
             # The replica is scheduled now, so the second call takes one of the first two cases.
             return self.make_way(partition)
         return True
+
+    def _postpone(self, partition: int) -> None:
+        if not self._state.storage_full:
+            self._scheduled[partition] = self._state.now_us + GRACE_US
 
     def _cancel(self, partition: int) -> None:
         self._intact.remove(partition)

@@ -3,12 +3,14 @@
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 from node_cores.cluster import Cluster
 from node_cores.operator import becomes_well, keep_reasons, operate
 from node_cores.reverts import (
     DISCARD_MS,
     WITNESSED_MS,
     copied,
+    delete_and_compact,
     digests,
     go_back,
     mark,
@@ -33,10 +35,11 @@ from rewind_node.placement.leader_transfer import LeaderBalancer
 from rewind_node.storage.log.store import Store
 
 
-def lose_first_history(cluster, *, first, second):
+def lose_first_history(cluster, *, first, second, deletes=False):
     """Let two histories begin in one term, with so many events each, and return the only disk with the first.
 
     It is that of n2, which is left running on its snapshot. n1 has had the first too, and has lost its disk.
+    If the first history `deletes`, that happens between two halves of its events, and is compacted.
     """
     holder, reverted, absent = cluster.hosts
     write(cluster, "common")
@@ -47,6 +50,8 @@ def lose_first_history(cluster, *, first, second):
     start_and_elect(cluster, reverted, holder)
     for number in range(first):
         write(cluster, f"first-{number}")
+        if deletes and number == first // 2:
+            delete_and_compact(cluster, reverted)
     cluster.turns(WITNESSED_MS)
     newer = copied(reverted.engine)
     holder.wipe(), put_back(reverted, snapshot)
@@ -193,7 +198,39 @@ def test_a_newer_disk_is_kept_although_its_last_entry_is_corrupt(cluster):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fixed_leaders")
-def test_a_newer_disk_is_kept_although_its_end_lies_in_a_gap_of_the_same_term(cluster, monkeypatch):
+@pytest.mark.parametrize("deletes", [False, True], ids=["its log is whole", "its log has a gap too"])
+def test_a_newer_disk_is_kept_although_the_second_history_has_deleted_all_that_its_term_had(cluster, deletes):
+    partition, leader = cluster.partition_of("order-1"), cluster.hosts[2]
+    newer = lose_first_history(cluster, first=4, second=12, deletes=deletes)
+    delete_and_compact(cluster, *cluster.hosts[1:])
+    last = Entry.decode(Store(newer).entry(partition, Store(newer).last_index(partition)))
+    gap = Entry.decode(Store(leader.engine).entry(partition, last.index))
+    assert (gap.is_gap, gap.term) == (True, last.term)
+    assert gap.index > last.index
+
+    put_in(cluster, newer)
+
+    assert_is_kept(cluster)
+    assert digests(cluster.hosts[1], partition)[-1] == last.digest
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_leaders")
+def test_a_newer_disk_is_kept_although_the_only_entry_that_can_show_the_difference_is_corrupt(cluster):
+    partition = cluster.partition_of("order-1")
+    newer = lose_first_history(cluster, first=4, second=12)
+    delete_and_compact(cluster, *cluster.hosts[1:])
+    gap = Entry.decode(Store(cluster.hosts[2].engine).entry(partition, Store(newer).last_index(partition)))
+    flip(SimpleNamespace(engine=newer), f"log:{partition}", (gap.first_index - 1).to_bytes(8))
+
+    put_in(cluster, newer)
+
+    assert_is_kept(cluster)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_leaders")
+def test_a_newer_disk_is_kept_although_its_end_lies_in_the_gap_of_an_older_leader(cluster, monkeypatch):
     partition = cluster.partition_of("order-1")
     newer = lose_first_history(cluster, first=4, second=6)
     end, received = Store(newer).last_index(partition), OutdatedLogs.received
@@ -254,7 +291,16 @@ def test_an_outdated_node_does_not_delete_a_replica_that_has_moved_away(monkeypa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_compacted_too", [False, True], ids=["its log is whole", "its log has a gap too"])
-def test_a_reverted_node_rejoins_although_the_others_have_compacted_its_last_entries(quiet_logs, is_compacted_too):  # noqa: ARG001
+@pytest.mark.parametrize("is_older", [False, True], ids=["this version leads", "an older one leads"])
+@pytest.mark.usefixtures("quiet_logs")
+def test_a_reverted_node_rejoins_although_the_others_have_compacted_its_last_entries(
+    monkeypatch, is_compacted_too, is_older
+):
+    def received_from_older(self, link, message, data, real=OutdatedLogs.received):
+        real(self, link, replace(message, gap_first=0), data)
+
+    if is_older:
+        monkeypatch.setattr(OutdatedLogs, "received", received_from_older)
     with lab(Cluster) as it:
         cluster, reverted = it.cluster, it.follower
         it.append("kept", b"one")

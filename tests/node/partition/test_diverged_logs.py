@@ -4,9 +4,18 @@ from dataclasses import replace
 
 import msgspec
 import pytest
-from node_cores.cluster import Cluster
+from node_cores.cluster import Cluster, events_named
 from node_cores.operator import becomes_well
-from node_cores.reverts import WITNESSED_MS, begin_second_history, copied, digests, put_back, start_and_elect, write
+from node_cores.reverts import (
+    WITNESSED_MS,
+    begin_second_history,
+    copied,
+    delete_and_compact,
+    digests,
+    put_back,
+    start_and_elect,
+    write,
+)
 from node_storage.corruption import flip
 from planted.compaction_scripts import PARTITION, SECRET, lab
 
@@ -16,6 +25,7 @@ from rewind_node.formation.log_report import read_log_report
 from rewind_node.formation.revert_detection import RevertDetector
 from rewind_node.health.status import status
 from rewind_node.partition.deletion.entry_compaction import as_gap
+from rewind_node.partition.log_comparison import LogComparison
 from rewind_node.placement import replica_lifecycle
 from rewind_node.placement.controller import Controller
 from rewind_node.placement.leader_transfer import LeaderBalancer
@@ -132,6 +142,33 @@ def test_a_longer_log_of_the_idle_leaders_own_term_is_kept_and_reported(cluster,
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_witnesses")
+def test_a_log_that_a_gap_has_joined_to_another_history_is_kept_if_its_positions_contradict_that(cluster, monkeypatch):
+    monkeypatch.setattr(LeaderBalancer, "work", lambda _: None)
+    (holder, reverted, absent), partition = cluster.hosts, cluster.partition_of("order-1")
+    cluster.turns(WITNESSED_MS)
+    for host in cluster.hosts:
+        host.crash()
+    snapshot = copied(reverted.engine)
+    start_and_elect(cluster, reverted, holder)
+    assert cluster.client().append("order-1", events_named(*"abcdefgh"))[0] == Code.OK
+    cluster.turns(WITNESSED_MS)
+    holder.crash(), put_back(reverted, snapshot)
+    start_and_elect(cluster, reverted, absent)
+    write(cluster, "second"), write(cluster, "third")
+    delete_and_compact(cluster, reverted, absent)
+    reverted.crash(), absent.crash()
+    start_and_elect(cluster, reverted, absent)  # This leader's first append begins at the end of the holder's log.
+    before = digests(holder, partition)
+
+    holder.start()
+    diverged(cluster, holder, partition)
+
+    assert len(digests(holder, partition)) > len(before)
+    assert digests(holder, partition)[: len(before)] == before
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("quiet_logs")
 def test_a_witness_of_a_second_history_compacts_nothing_while_the_reverted_node_is_a_member(monkeypatch):
     def answer(detector, *messages, real=RevertDetector.answer):
@@ -220,6 +257,115 @@ def test_a_replica_that_was_replaced_during_its_absence_is_kept_if_it_has_diverg
 
     assert digests(holder, partition)[: len(before)] == (before if goes_back or balances else [])
     assert ("its log has diverged" in str(status(spare.state)["attention"])) == goes_back
+
+
+class Replaced:
+    """Four hosts, of which `holder` is replaced in the partition of `order-1`, after a term that may be repeated."""
+
+    def __init__(self, monkeypatch):
+        monkeypatch.setattr(replica_lifecycle, "GRACE_US", 3_000_000)
+        monkeypatch.setattr(LeaderBalancer, "work", lambda _: None)
+        self._monkeypatch = monkeypatch
+        self.cluster = cluster = Cluster(4).start()
+        cluster.turns(8000)
+        self.partition = partition = cluster.partition_of("order-1")
+        self.kept = next(f"s{n}" for n in range(99) if cluster.partition_of(f"s{n}") == partition)
+        members = [host for host in cluster.hosts if partition in host.state.replicas]
+        (self.spare,) = set(cluster.hosts) - set(members)
+        self.holder, self.reverted, self.absent = sorted(members, key=lambda host: votes(host.state.control.raft))
+        for host in members:
+            host.crash()
+        self._snapshot = copied(self.reverted.engine)
+        start_and_elect(cluster, self.reverted, self.holder)
+
+    def write(self, streams):
+        """Append to `order-1` for each dot, and to a stream that stays for each other character."""
+        client = self.cluster.client(f"writer-{self.cluster.now_us}")
+        for each in streams:
+            assert client.append("order-1" if each == "." else self.kept, events_named(each))[0] == Code.OK
+
+    def lose_holder(self, *, goes_back=True):
+        self.cluster.turns(WITNESSED_MS)
+        self.holder.crash()
+        if goes_back:
+            put_back(self.reverted, self._snapshot)
+            start_and_elect(self.cluster, self.reverted, self.absent)
+        else:
+            self.absent.start()
+
+    def replace_holder(self, *, compacts):
+        hosts, replicas = (self.reverted, self.absent, self.spare), self.spare.state.replicas
+        for host in hosts:
+            host.state.map.settings = replace(host.state.map.settings, replace_after_us=5_000_000)
+        self.cluster.until(lambda: self.partition in replicas and votes(replicas[self.partition].raft), 60_000)
+        self.cluster.turns(2000)
+        if compacts:
+            delete_and_compact(self.cluster, *hosts)
+        self._monkeypatch.setattr(Controller, "work", lambda *_: None)
+
+    def entry(self, host, index):
+        return Entry.decode(Store(host.engine).entry(self.partition, index))
+
+    def is_kept(self, wait_ms=7000):
+        """Start the holder, and return whether it keeps and reports its log. Otherwise it must delete it."""
+        before = digests(self.holder, self.partition)
+        self.holder.start()
+        self.cluster.turns(wait_ms)
+        is_reported = "its log has diverged" in str(status(self.spare.state)["attention"])
+        assert digests(self.holder, self.partition) == (before if is_reported else [])
+        return is_reported
+
+
+@pytest.fixture
+def replaced(monkeypatch, no_witnesses):  # noqa: ARG001
+    return Replaced(monkeypatch)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("goes_back", [True, False], ids=["diverged", "the same history"])
+def test_a_replaced_replica_is_kept_if_it_has_diverged_in_a_term_that_the_leader_has_compacted(replaced, goes_back):
+    replaced.write("." * 5)
+    replaced.lose_holder(goes_back=goes_back)
+    replaced.write("." * 9)
+    replaced.replace_holder(compacts=True)
+    end = Store(replaced.holder.engine).last_index(replaced.partition)
+    gap = replaced.entry(replaced.spare, end)
+    assert (gap.first_index < end < gap.index, gap.term) == (True, replaced.entry(replaced.holder, end).term)
+
+    assert replaced.is_kept() == goes_back
+
+
+@pytest.mark.slow
+def test_a_replaced_replica_is_kept_if_a_shorter_history_ends_in_its_gap(replaced):
+    replaced.write("." * 20 + "k")
+    delete_and_compact(replaced.cluster, replaced.holder)
+    replaced.lose_holder()
+    replaced.write(".")
+    replaced.replace_holder(compacts=False)
+    end = Store(replaced.spare.engine).last_index(replaced.partition)
+    gap = replaced.entry(replaced.holder, end)
+    assert (gap.index > end, gap.term) == (True, replaced.entry(replaced.spare, end).term)
+
+    assert replaced.is_kept()
+
+
+@pytest.mark.slow
+def test_a_replaced_replica_is_not_deleted_while_its_comparison_goes_from_gap_to_gap(replaced, monkeypatch):
+    replaced.write("k..." * 6)
+    delete_and_compact(replaced.cluster, replaced.holder)
+    replaced.lose_holder()
+    replaced.write("..k." * 5 + "." * 12)
+    replaced.replace_holder(compacts=True)
+    answered, differs = {}, LogComparison.differs
+
+    def differs_after_a_cache_miss(comparison, message, theirs):
+        since_us = answered.setdefault(message.first, replaced.cluster.now_us)
+        return replaced.cluster.now_us > since_us and differs(comparison, message, theirs)
+
+    monkeypatch.setattr(LogComparison, "differs", differs_after_a_cache_miss)
+
+    assert replaced.is_kept(wait_ms=20_000)
+    assert max(answered.values()) - min(answered.values()) > replica_lifecycle.GRACE_US
 
 
 def votes(raft):

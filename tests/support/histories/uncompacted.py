@@ -16,7 +16,7 @@ from histories.field_model import data_without, metadata_without
 from rewind_cluster.columns import ID_BYTES, unpack_events
 from rewind_cluster.deletion.erasure import ERASED_ID, ERASED_METADATA
 from rewind_cluster.deletion.records import unpack_deletion, unpack_watermark
-from rewind_cluster.entry import MEMBERSHIP, NO_DIGEST, RECORDS, Entry
+from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry
 from rewind_cluster.records import Record, RecordKind, iterate_body, unpack_run
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.snapshots import Snapshot
@@ -172,9 +172,12 @@ class UncompactedLogs:
         if (
             (entry.context, entry.first_position, entry.event_count) != header
             or (entry.index, entry.last_timestamp) != (last.index, last.last_timestamp)
-            or any(each.term != entry.term or each.kind is MEMBERSHIP for each in originals)
+            or any(each.term != entry.term or each.kind is not RECORDS for each in originals)
         ):
             yield BROKEN_LOG, f"the header of entry {entry.index} does not fit the entries that it replaces"
+        previous = self._entries.get(originals[0].previous_digest)
+        if len(originals) > 1 and previous and previous.kind is not RECORDS:
+            yield BROKEN_LOG, f"entry {entry.index} hides the digest of the entry after a no-op or a membership"
         # Leaders that were deposed may have logged other snapshots at the same index.
         verdicts = [list(_lost(entry, originals, each)) for each in self._deleted_before(entry.horizon, entry)]
         if not verdicts:

@@ -2,10 +2,13 @@
 
 from unittest.mock import patch
 
-from node_cores.cluster import Cluster, Host, events_named
+from node_cores.cluster import DEFAULT, Cluster, Host, events_named
 from node_cores.operator import becomes_well
+from rewind_cluster.batches import AppendRun, pack_runs
+from rewind_cluster.columns import Events, pack_events
+from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 from rewind_cluster.entry import Entry
-from rewind_cluster.protocol.client_messages import Code
+from rewind_cluster.protocol.client_messages import ANY_VERSION, AppendBatch, Code
 from rewind_cluster.raft.raft import Raft
 from rewind_node.state.write_counts import Outdated
 from rewind_node.storage.engine.memory_engine import MemoryEngine
@@ -34,6 +37,19 @@ def put_back(host: Host, snapshot: MemoryEngine) -> None:
 def write(cluster: Cluster, name: str, stream: str = "order-1") -> None:
     """Append an event through a client of its own."""
     assert cluster.client(f"{name}-{cluster.now_us}").append(stream, events_named(name))[0] == Code.OK
+
+
+def delete_and_compact(cluster: Cluster, *hosts: Host, stream: str = "order-1") -> None:
+    """Delete a stream, and wait until some hosts have removed its events from their logs."""
+    partition, client = cluster.partition_of(stream), cluster.client(f"deleter-{cluster.now_us}")
+    tombstone = pack_events(Events(bytes(16), [Tombstone.DELETED.value], [b"{}"], None))
+    run = AppendRun(1, b"", [stream], [ANY_VERSION], None, None, tombstone, deletion=DeletionRequest(Tombstone.DELETED))
+    batch = AppendBatch(partition, DEFAULT, client.session(partition), 1, 1, client.deadline_us, 0)
+    leader = cluster.await_leader(partition)
+    before = leader.state.replicas[partition].applied
+    client.send(leader, batch, *pack_runs([run]))
+    assert client.answer(partition, 1)[0] == Code.OK
+    cluster.until(lambda: all(host.state.replicas[partition].compacted > before for host in hosts))
 
 
 def digests(host: Host, partition: int) -> list[bytes]:

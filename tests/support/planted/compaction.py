@@ -46,8 +46,8 @@ IN_MODEL = (
     _plant(
         "gap spans two terms",
         entry_compaction.merge_gaps,
-        "keys = [(dead, entry.term) for dead, entry in zip(is_dead, entries, strict=True)]",
-        "keys = [(dead, 0) for dead in is_dead]",
+        "keys = zip(is_dead, (entry.term for entry in entries), ends_gap, strict=True)",
+        "keys = zip(is_dead, [0] * len(entries), ends_gap, strict=True)",
     ),
     _plant(
         "deletion dropped by its own compaction",

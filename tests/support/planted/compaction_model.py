@@ -132,8 +132,12 @@ class Author:
 
     def _new_term(self) -> None:
         self._term += 1
+        draw = self._random.random()
+        if draw > 0.7:  # No no-op parts the terms, as where a version before 0.11.0 has compacted it.
+            self._session()
+            return
         self.log(b"", kind=EntryKind.NOOP)
-        if self._random.random() < 0.3:
+        if draw < 0.3:
             self.log(MEMBERS.pack(), kind=EntryKind.MEMBERSHIP)
 
     def events(self) -> None:

@@ -26,10 +26,12 @@ from rewind_node.formation.outdated_logs import OutdatedLogs
 from rewind_node.formation.revert_detection import RevertDetector
 from rewind_node.health import reverts
 from rewind_node.maintenance.compactor import Compactor
-from rewind_node.partition import repair
 from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.deletion import entry_compaction
+from rewind_node.partition.log_comparison import LogComparison
 from rewind_node.partition.repair import Repair
 from rewind_node.placement.replica_lifecycle import ReplicaDeletion
+from rewind_node.placement.withdrawn_logs import WithdrawnLogs
 from rewind_node.state.write_counts import History, WriteCounts
 
 DETECTION, DIVERGED = "node/formation/test_revert_detection.py", "node/partition/test_diverged_logs.py"
@@ -247,12 +249,71 @@ PLANTS = (
         "the last copy of acknowledged events is discarded",
         1,
         Change(
-            OutdatedLogs.received,
+            LogComparison.differs,
             """
-            - is_proved = ours is not None and ours.index == theirs.index
-            + is_proved = True
+            - earlier, self._step = max(0, self.index - self._step), 2 * self._step
+            + earlier = 0
             """,
         ),
+    ),
+    _plant(
+        "gap hides a term's first records",
+        "compaction merges the entry after a no-op with later ones",
+        "two histories of one term cannot be told apart, and the last copy of acknowledged events is discarded",
+        1,
+        Change(
+            entry_compaction.merge_gaps,
+            """
+            - ends_gap = [False, *(entry.kind is not RECORDS for entry in entries[:-1])]
+            + ends_gap = [False] * len(entries)
+            """,
+        ),
+    ),
+    _plant(
+        "comparison steps over a term's first records",
+        "the start of the leader's gap is ignored",
+        "a replaced replica with the last copy of acknowledged events is deleted",
+        1,
+        Change(
+            LogComparison._compare,
+            """
+            - return ours.term == theirs.term, gap_first - 1 if 0 < gap_first <= index else None
+            + return ours.term == theirs.term, None
+            """,
+        ),
+    ),
+    _plant(
+        "corrupt entry not compared",
+        "the digest that the next entry names is ignored",
+        "one flipped bit lets the last copy of acknowledged events be discarded",
+        1,
+        Change(
+            LogComparison._compare,
+            """
+            - return following.previous_digest == theirs.digest, 0
+            + return True, None
+            """,
+        ),
+    ),
+    _plant(
+        "shorter history not compared",
+        "a replaced replica does not go back from the end of a shorter log",
+        "the last copy of acknowledged events is deleted",
+        1,
+        Change(
+            WithdrawnLogs.diverged,
+            """
+            - comparison.index, log.is_partial = index, True
+            + pass
+            """,
+        ),
+    ),
+    _plant(
+        "replica deleted during its comparison",
+        "a comparison that needs many entries does not postpone the deletion",
+        "the last copy of acknowledged events is deleted",
+        1,
+        Returns(ReplicaDeletion._postpone),
     ),
     _plant(
         "gap taken for another history",
@@ -260,10 +321,10 @@ PLANTS = (
         "a reverted node needs an operator once the others have compacted",
         0,
         Change(
-            repair.are_alike,
+            LogComparison._compare,
             """
-            - return ours.digest == theirs.digest if ours.index == theirs.index else ours.term == theirs.term
-            + return ours.digest == theirs.digest
+            - if ours.index == theirs.index:
+            + if True:
             """,
         ),
     ),
@@ -490,8 +551,8 @@ SHOWN_BY_TEST = {
     ),
     "own gap hides a longer log": (DIVERGED, "test_a_longer_log_of_the_idle_leaders_own_term_is_kept_and_reported"),
     "gap hides a diverged log": (
-        "simulation/test_reverted_disks.py",
-        "test_the_last_copy_is_kept_if_a_gap_of_the_same_term_covers_its_end",
+        DIVERGED,
+        "test_a_log_that_a_gap_has_joined_to_another_history_is_kept_if_its_positions_contradict_that",
     ),
     "stopped replicas not explained": (
         DIVERGED,
@@ -507,7 +568,24 @@ SHOWN_BY_TEST = {
     ),
     "comparison ends without a proof": (
         OUTDATED,
-        "test_a_newer_disk_is_kept_although_its_end_lies_in_a_gap_of_the_same_term",
+        "test_a_newer_disk_is_kept_although_its_end_lies_in_the_gap_of_an_older_leader",
+    ),
+    "gap hides a term's first records": (
+        "simulation/test_reverted_disks.py",
+        "test_a_newer_disk_is_kept_if_the_second_history_has_compacted_all_of_the_same_term",
+    ),
+    "comparison steps over a term's first records": (
+        DIVERGED,
+        "test_a_replaced_replica_is_kept_if_it_has_diverged_in_a_term_that_the_leader_has_compacted",
+    ),
+    "corrupt entry not compared": (
+        OUTDATED,
+        "test_a_newer_disk_is_kept_although_the_only_entry_that_can_show_the_difference_is_corrupt",
+    ),
+    "shorter history not compared": (DIVERGED, "test_a_replaced_replica_is_kept_if_a_shorter_history_ends_in_its_gap"),
+    "replica deleted during its comparison": (
+        DIVERGED,
+        "test_a_replaced_replica_is_not_deleted_while_its_comparison_goes_from_gap_to_gap",
     ),
     "gap taken for another history": (
         OUTDATED,

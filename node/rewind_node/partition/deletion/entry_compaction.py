@@ -23,7 +23,7 @@ from rewind_cluster.deletion.records import (
     unpack_deletion,
     unpack_watermark,
 )
-from rewind_cluster.entry import MEMBERSHIP, Entry
+from rewind_cluster.entry import MEMBERSHIP, RECORDS, Entry
 from rewind_cluster.records import RUN, RecordBatch, RecordKind, iterate_body, pack_run, unpack_run
 
 GAP_WATERMARKS_MAX = 16_384  # A gap keeps one watermark per context. This many are less than 1 MiB.
@@ -171,10 +171,15 @@ def as_gap(entries: Sequence[Entry], horizon: int) -> Entry:
 
 
 def merge_gaps(entries: Sequence[Entry], is_dead: Sequence[bool], horizon: int) -> list[Entry]:
-    """Return consecutive entries, with those that `is_dead` marks for removal replaced by as few gaps as possible."""
+    """Return consecutive entries, with those that `is_dead` marks for removal replaced by as few gaps as possible.
+
+    The entry after a no-op or a membership ends its gap, so that its digest stays. It is the first with a time from its
+    leader's clock, by which `log_comparison` tells apart two histories that have had leaders of the same term.
+    """
     merged: list[Entry] = []
-    keys = [(dead, entry.term) for dead, entry in zip(is_dead, entries, strict=True)]
-    for (dead, _), pairs in groupby(zip(keys, entries, strict=True), key=itemgetter(0)):
+    ends_gap = [False, *(entry.kind is not RECORDS for entry in entries[:-1])]
+    keys = zip(is_dead, (entry.term for entry in entries), ends_gap, strict=True)
+    for (dead, _, _), pairs in groupby(zip(keys, entries, strict=True), key=itemgetter(0)):
         adjacent = [entry for _, entry in pairs]
         if not dead:
             merged += adjacent

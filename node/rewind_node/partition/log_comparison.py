@@ -1,0 +1,53 @@
+"""How a replica that gets no appends compares its log with its leader's, one fetched entry at a time.
+
+One entry decides, because its digest covers all entries before it. But a gap has only the digest of its last entry, and
+the same term proves nothing: after a revert to a disk snapshot, two histories can have leaders of one term. So the
+comparison goes back from the last committed entry to the newest one whose digest both logs have. That entry lies in the
+same term, because compaction keeps the digest of a term's first records (see `merge_gaps`).
+
+A corrupt entry is compared by the digest that the next one names. Without that, and inside the gap of a leader before
+0.11.0, which does not say where its gaps begin, the comparison goes back in doubling steps. Those can pass over the
+entry at which two histories part.
+"""
+
+from rewind_cluster.entry import Entry
+from rewind_cluster.protocol.peer_messages import EntriesAre
+from rewind_node.partition.repair import entry_covering
+from rewind_node.storage.base.page_cache import WAITING
+from rewind_node.storage.log.store import Store
+
+
+class LogComparison:
+    """The comparison of one stored log. The entry at `index` is to be fetched next, and none is left at 0."""
+
+    def __init__(self, store: Store, partition: int, committed: int) -> None:
+        self.index = committed
+        self._store = store
+        self._partition = partition
+        self._step = 1
+
+    def differs(self, message: EntriesAre, theirs: Entry) -> bool:
+        """Return whether an answer's first entry contradicts the log. If not, and it is the one at `index`, go back."""
+        found = self._store.engine.cache.attempt((LogComparison, self._partition), self._compare, message, theirs)
+        if found is WAITING:
+            return False  # The disk reads it for the next answer.
+        is_alike, earlier = found
+        if is_alike and message.first == self.index:
+            if earlier is None:
+                earlier, self._step = max(0, self.index - self._step), 2 * self._step
+            self.index = earlier
+        return not is_alike
+
+    def _compare(self, message: EntriesAre, theirs: Entry) -> tuple[bool, int | None]:
+        """Return whether both entries can be of one history, and the next index that can decide that, if known."""
+        index = message.first
+        ours = entry_covering(self._store, self._partition, index)
+        if ours is None:
+            following = entry_covering(self._store, self._partition, index + 1)
+            if following is None or not theirs.index == index == following.first_index - 1:
+                return True, None
+            return following.previous_digest == theirs.digest, 0
+        if ours.index == theirs.index:
+            return ours.digest == theirs.digest, 0
+        gap_first = ours.first_index if ours.index > theirs.index else message.gap_first  # of the gap that ends later
+        return ours.term == theirs.term, gap_first - 1 if 0 < gap_first <= index else None

@@ -6,8 +6,8 @@ comparison goes back from the last committed entry to the newest one whose diges
 same term, because compaction keeps the digest of a term's first records (see `merge_gaps`).
 
 A corrupt entry is compared by the digest that the next one names. Without that, and inside the gap of a leader before
-0.11.0, which does not say where its gaps begin, the comparison goes back in doubling steps. Those can pass over the
-entry at which two histories part.
+0.11.0, which does not say where its gaps begin, the comparison goes back one entry at a time. That must end soon even
+if a whole log is unreadable, so later steps double, and can pass over the entry at which two histories part.
 """
 
 from rewind_cluster.entry import Entry
@@ -15,6 +15,8 @@ from rewind_cluster.protocol.peer_messages import EntriesAre
 from rewind_node.partition.repair import entry_covering
 from rewind_node.storage.base.page_cache import WAITING
 from rewind_node.storage.log.store import Store
+
+SINGLE_STEPS_MAX = 32
 
 
 class LogComparison:
@@ -24,7 +26,7 @@ class LogComparison:
         self.index = committed
         self._store = store
         self._partition = partition
-        self._step = 1
+        self._steps = 0
 
     def differs(self, message: EntriesAre, theirs: Entry) -> bool:
         """Return whether an answer's first entry contradicts the log. If not, and it is the one at `index`, go back."""
@@ -33,10 +35,14 @@ class LogComparison:
             return False  # The disk reads it for the next answer.
         is_alike, earlier = found
         if is_alike and message.first == self.index:
-            if earlier is None:
-                earlier, self._step = max(0, self.index - self._step), 2 * self._step
-            self.index = earlier
+            self.index = self._step_back(message) if earlier is None else earlier
         return not is_alike
+
+    def _step_back(self, message: EntriesAre) -> int:
+        """Return the next index to try, after an entry that could not be compared."""
+        self._steps += 1
+        earlier = max(0, self.index - (1 << max(0, self._steps - SINGLE_STEPS_MAX)))
+        return min(earlier, message.gap_first - 1) if message.gap_first else earlier
 
     def _compare(self, message: EntriesAre, theirs: Entry) -> tuple[bool, int | None]:
         """Return whether both entries can be of one history, and the next index that can decide that, if known."""

@@ -17,6 +17,7 @@ from rewind_cluster.placements import IDS_PER_RECORD
 from rewind_cluster.protocol.peer_messages import EntriesAre
 from rewind_cluster.raft.messages import NOBODY, ReplicaId
 from rewind_cluster.wire import UINT_MAX
+from rewind_node.partition.repair import Repair
 from rewind_node.placement.withdrawn_logs import WithdrawnLogs
 from rewind_node.state import State
 from rewind_node.storage.base.layout import NODE, U64
@@ -92,18 +93,27 @@ class ReplicaDeletion:
     A replica goes out of service as soon as the map shows that its group has converged without it, because it gets no
     more messages. Its data is deleted later, only by this class, one replica at a time and in slices. Until then the
     partition's next replica can reuse the data, unless it is corrupt. A log that turns out to differ from the leader's
-    goes to `start_repair` instead, which keeps it if it has diverged.
+    goes to `start_repair` instead. If it has diverged, it is stopped at once, because a repair could overwrite the
+    difference with the leader's gap.
 
-    `withdraw` takes a partition's replica out of service. The deletion is a job of the throttle.
+    `withdraw` takes a partition's replica out of service, and `mark_diverged` stores the mark of a stopped one.
+    The deletion is a job of the throttle.
     """
 
     needs_commit: ClassVar[bool] = True
 
-    def __init__(self, state: State, withdraw: Callable[[int], None], start_repair: StartRepair) -> None:
+    def __init__(
+        self,
+        state: State,
+        withdraw: Callable[[int], None],
+        start_repair: StartRepair,
+        mark_diverged: Callable[[Repair], None],
+    ) -> None:
         self.undeletable: set[int] = set()  # replicas with data behind a corrupt page, which a defragmentation omits
         self._state = state
         self._withdraw = withdraw
         self._start_repair = start_repair
+        self._mark_diverged = mark_diverged
         self._logs = WithdrawnLogs(state, self._postpone)
         self._scheduled: dict[int, int] = {}  # replicas out of service, and when to delete them
         self._intact: set[int] = set()  # scheduled replicas that are not corrupt and still have all their data
@@ -156,6 +166,10 @@ class ReplicaDeletion:
             self._cancel(message.partition)
             reason = f"its entry {message.first} differs from the leader's"
             self._start_repair(message.partition, reason, committed=log.committed, conflict=message.first)
+            repair = self._state.repairs[message.partition]
+            if repair.conflict:  # A difference up to the fork point is none.
+                repair.stop(repair.conflict)
+                self._mark_diverged(repair)
 
     def poll(self) -> None:
         """Find the replicas that are no longer needed, and schedule their deletion."""

@@ -23,15 +23,18 @@ from node_cores.reverts import (
 from node_storage.corruption import flip
 from planted.compaction_scripts import PARTITION, lab
 
-from rewind_cluster.entry import Entry
+from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.client_messages import Operate, OperateDone
+from rewind_cluster.protocol.peer_messages import EntriesAre
 from rewind_node.formation.outdated_logs import OutdatedLogs
 from rewind_node.formation.revert_detection import RevertDetector
 from rewind_node.health.status import status
 from rewind_node.partition.deletion.entry_compaction import as_gap
+from rewind_node.partition.log_comparison import LogComparison
 from rewind_node.placement import replica_lifecycle
 from rewind_node.placement.leader_transfer import LeaderBalancer
+from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.store import Store
 
 
@@ -226,6 +229,37 @@ def test_a_newer_disk_is_kept_although_the_only_entry_that_can_show_the_differen
     put_in(cluster, newer)
 
     assert_is_kept(cluster)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_leaders")
+def test_a_newer_disk_is_kept_although_a_gap_of_its_own_is_corrupt(cluster):
+    partition = cluster.partition_of("order-1")
+    kept = next(f"s{n}" for n in range(99) if cluster.partition_of(f"s{n}") == partition)
+    newer = lose_first_history(cluster, first=10, second=2, deletes=True)
+    write(cluster, "kept", kept)
+    for number in range(17):
+        write(cluster, f"later-{number}")
+    delete_and_compact(cluster, *cluster.hosts[1:])
+    entries = map(Entry.decode, Store(newer).scan_entries(partition, 1, Store(newer).last_index(partition)))
+    gap = max(entries, key=lambda entry: entry.index - entry.first_index)
+    flip(SimpleNamespace(engine=newer), f"log:{partition}", gap.index.to_bytes(8))
+
+    put_in(cluster, newer)
+
+    assert_is_kept(cluster)
+
+
+def test_the_comparison_of_a_billion_unreadable_entries_ends_after_few_fetches():
+    store = Store(MemoryEngine())
+    store.create_partition(1)
+    comparison, fetches = LogComparison(store, 1, 10**9), 0
+
+    while index := comparison.index:
+        theirs = Entry.build(EntryKind.RECORDS, 1, index, index, bytes(16))
+        assert not comparison.differs(EntriesAre("cluster", 1, 1, index), theirs)
+        fetches += 1
+        assert fetches < 100
 
 
 @pytest.mark.slow

@@ -336,6 +336,25 @@ def test_a_replaced_replica_is_kept_if_it_has_diverged_in_a_term_that_the_leader
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("after_gap_start", [-1, 2], ids=["the deciding entry", "one inside the leader's gap"])
+def test_a_replaced_replica_that_has_diverged_is_not_repaired_with_the_leaders_gap(replaced, after_gap_start):
+    replaced.write("." * 7)
+    replaced.lose_holder()
+    replaced.write("." * 11)
+    replaced.replace_holder(compacts=True)
+    holder, partition = replaced.holder, replaced.partition
+    last = replaced.entry(holder, Store(holder.engine).last_index(partition))
+    gap = replaced.entry(replaced.spare, last.index)
+    flip(holder, f"log:{partition}", (gap.first_index + after_gap_start).to_bytes(8))
+
+    holder.start()
+    replaced.cluster.turns(7000)
+
+    assert "its log has diverged" in str(status(replaced.spare.state)["attention"])
+    assert replaced.entry(holder, last.index) == last
+
+
+@pytest.mark.slow
 def test_a_replaced_replica_is_kept_if_a_shorter_history_ends_in_its_gap(replaced):
     replaced.write("." * 20 + "k")
     delete_and_compact(replaced.cluster, replaced.holder)

@@ -251,8 +251,8 @@ PLANTS = (
         Change(
             LogComparison.differs,
             """
-            - earlier, self._step = max(0, self.index - self._step), 2 * self._step
-            + earlier = 0
+            - self.index = self._step_back(message) if earlier is None else earlier
+            + self.index = earlier or 0
             """,
         ),
     ),
@@ -271,14 +271,14 @@ PLANTS = (
     ),
     _plant(
         "comparison steps over a term's first records",
-        "the start of the leader's gap is ignored",
+        "the same term in a gap counts as agreement",
         "a replaced replica with the last copy of acknowledged events is deleted",
         1,
         Change(
             LogComparison._compare,
             """
             - return ours.term == theirs.term, gap_first - 1 if 0 < gap_first <= index else None
-            + return ours.term == theirs.term, None
+            + return ours.term == theirs.term, 0
             """,
         ),
     ),

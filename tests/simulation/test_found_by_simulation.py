@@ -157,3 +157,9 @@ def test_a_recovered_node_drops_a_log_that_is_not_in_the_page_cache():
 def test_a_nack_replaces_a_postponement_that_was_not_reported_yet():
     """The event came again within one period of reports, and the checker demanded a report of both outcomes."""
     assert not run_seed(300_239).violations
+
+
+@pytest.mark.slow
+def test_a_node_whose_partition_0_cannot_be_repaired_gets_a_new_disk_after_other_replicas_have_moved():
+    """The simulated operator waited for ever for the majority of a joint membership that had long ended."""
+    assert not run_seed(25_044).violations

@@ -19,7 +19,7 @@ from rewind_cluster.planning.operations import changes_for
 from rewind_cluster.protocol.client_messages import Code
 from rewind_node.placement.controller import current_situation
 from simulator.faults.fault_actions import ActiveFault
-from simulator.faults.tolerance import may_lose
+from simulator.faults.tolerance import may_lose, may_lose_once_settled
 from simulator.host import Host
 from simulator.world import World
 
@@ -322,7 +322,7 @@ def _replace_damaged_disk(world: World) -> None:
     """Give an empty disk to a node whose replica of partition 0 cannot be repaired, as the runbook says."""
     for host in world.hosts:
         repair = host.node.state.repairs.get(CONTROL) if host.node is not None else None
-        if repair is not None and repair.unrepairable and may_lose(world, host):
+        if repair is not None and repair.unrepairable and (may_lose(world, host) or may_lose_once_settled(world, host)):
             host.wipe(rename=world.level < feature_levels.PLACES)
             host.stay_down(UPGRADE_US)
             return

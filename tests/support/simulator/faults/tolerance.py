@@ -55,6 +55,23 @@ def may_lose(world: World, host: Host) -> bool:
     return all(may_miss(world, host, partition) for partition in range(world.shape.partitions + 1))
 
 
+def may_lose_once_settled(world: World, host: Host) -> bool:
+    """Return whether a host may lose all its data, because no membership is changing and each keeps its majority.
+
+    `may_lose` also counts each previous membership, whose majority may be gone for good.
+    """
+    for partition in range(world.shape.partitions + 1):
+        leader = world.leader(partition)
+        if leader is None or (partition != CONTROL and _next_voters(world, partition)):
+            return False
+        newest = _stored(leader, partition)[0]
+        voters = [each for each in world.hosts if _replica_id(each, partition) in newest.voters]
+        is_settled = not newest.joint and all(_stored(each, partition)[:1] == [newest] for each in voters)
+        if not is_settled or not has_majority(world, partition, newest, without=host):
+            return False
+    return True
+
+
 def may_lose_together(world: World, hosts: list[Host]) -> bool:
     """Return whether several hosts of an elastic cluster may lose all their data at one instant."""
     for partition in range(world.shape.partitions + 1):

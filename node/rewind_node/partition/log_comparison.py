@@ -10,7 +10,7 @@ A corrupt entry is compared by the digest that the next one names. Without that,
 if a whole log is unreadable, so later steps double, and can pass over the entry at which two histories part.
 """
 
-from rewind_cluster.entry import Entry
+from rewind_cluster.entry import MEMBERSHIP, Entry
 from rewind_cluster.protocol.peer_messages import EntriesAre
 from rewind_node.partition.repair import entry_covering
 from rewind_node.storage.base.page_cache import WAITING
@@ -41,7 +41,9 @@ class LogComparison:
     def _step_back(self, message: EntriesAre) -> int:
         """Return the next index to try, after an entry that could not be compared."""
         self._steps += 1
-        earlier = max(0, self.index - (1 << max(0, self._steps - SINGLE_STEPS_MAX)))
+        if self._steps <= SINGLE_STEPS_MAX:
+            return self.index - 1  # also inside the leader's gap, whose term an intact entry may contradict
+        earlier = max(0, self.index - (1 << (self._steps - SINGLE_STEPS_MAX)))
         return min(earlier, message.gap_first - 1) if message.gap_first else earlier
 
     def _compare(self, message: EntriesAre, theirs: Entry) -> tuple[bool, int | None]:
@@ -54,6 +56,13 @@ class LogComparison:
                 return True, None
             return following.previous_digest == theirs.digest, 0
         if ours.index == theirs.index:
-            return ours.digest == theirs.digest, 0
+            return ours.digest == theirs.digest or self._next_entry_follows(theirs), 0
+        if MEMBERSHIP in (ours.kind, theirs.kind):  # The other entry is a gap, which never covers a membership.
+            return False, 0
         gap_first = ours.first_index if ours.index > theirs.index else message.gap_first  # of the gap that ends later
         return ours.term == theirs.term, gap_first - 1 if 0 < gap_first <= index else None
+
+    def _next_entry_follows(self, theirs: Entry) -> bool:
+        """Return whether the next local entry names the leader's digest, as after a lost write of the one before it."""
+        following = entry_covering(self._store, self._partition, theirs.index + 1)
+        return following is not None and following.previous_digest == theirs.digest

@@ -9,6 +9,7 @@ from node_cores.operator import becomes_well, keep_reasons, operate
 from node_cores.reverts import (
     DISCARD_MS,
     WITNESSED_MS,
+    compact_as_before_0_11,
     copied,
     delete_and_compact,
     digests,
@@ -244,6 +245,31 @@ def test_a_newer_disk_is_kept_although_a_gap_of_its_own_is_corrupt(cluster):
     entries = map(Entry.decode, Store(newer).scan_entries(partition, 1, Store(newer).last_index(partition)))
     gap = max(entries, key=lambda entry: entry.index - entry.first_index)
     flip(SimpleNamespace(engine=newer), f"log:{partition}", gap.index.to_bytes(8))
+
+    put_in(cluster, newer)
+
+    assert_is_kept(cluster)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("fixed_leaders")
+def test_a_newer_disk_is_kept_although_its_corrupt_end_lies_in_a_gap_of_another_term(cluster):
+    (holder, reverted, absent), partition = cluster.hosts, cluster.partition_of("order-1")
+    kept = next(f"s{n}" for n in range(99) if cluster.partition_of(f"s{n}") == partition)
+    absent.crash()
+    write(cluster, "common", kept)
+    cluster.turns(WITNESSED_MS)
+    snapshot = copied(reverted.engine)
+    for number in range(5):
+        write(cluster, f"first-{number}", kept)
+    cluster.turns(WITNESSED_MS)
+    newer = copied(reverted.engine)
+    holder.wipe(), put_back(reverted, snapshot)
+    start_and_elect(cluster, reverted, absent)
+    for number in range(12):
+        write(cluster, f"second-{number}")
+    compact_as_before_0_11(cluster, reverted, absent)
+    flip(SimpleNamespace(engine=newer), f"log:{partition}", Store(newer).last_index(partition).to_bytes(8))
 
     put_in(cluster, newer)
 

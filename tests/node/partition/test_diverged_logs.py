@@ -9,6 +9,7 @@ from node_cores.operator import becomes_well
 from node_cores.reverts import (
     WITNESSED_MS,
     begin_second_history,
+    compact_as_before_0_11,
     copied,
     delete_and_compact,
     digests,
@@ -366,6 +367,44 @@ def test_a_replaced_replica_is_kept_if_a_shorter_history_ends_in_its_gap(replace
     assert (gap.index > end, gap.term) == (True, replaced.entry(replaced.spare, end).term)
 
     assert replaced.is_kept()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_idle", [True, False], ids=["it ends with a membership", "it ends with records"])
+def test_a_replaced_replica_is_kept_if_a_shorter_history_ends_in_an_older_versions_gap(replaced, is_idle):
+    replaced.write("." * 20 + "k")
+    compact_as_before_0_11(replaced.cluster, replaced.holder)
+    replaced.lose_holder()
+    replaced.write(".")
+    replaced.replace_holder(compacts=False)
+    before = digests(replaced.holder, replaced.partition)
+    if not is_idle:
+        replaced.write(".")
+
+    replaced.holder.start()
+    replaced.cluster.turns(12_000)
+    if not is_idle:  # Nothing can be compared until the leader's log reaches the end of the gap.
+        replaced.write("." * 20)
+        replaced.cluster.turns(3000)
+
+    assert "its log has diverged" in str(status(replaced.spare.state)["attention"])
+    assert digests(replaced.holder, replaced.partition) == before
+
+
+@pytest.mark.slow
+def test_a_lost_write_does_not_mark_a_replaced_replica_as_diverged(replaced):
+    replaced.write("." * 7)
+    replaced.lose_holder(goes_back=False)
+    replaced.write("." * 5)
+    replaced.replace_holder(compacts=True)
+    holder, partition = replaced.holder, replaced.partition
+    gap = replaced.entry(replaced.spare, Store(holder.engine).last_index(partition))
+    lost = replaced.entry(holder, gap.first_index - 1)
+    stale = Entry.build(lost.kind, lost.term - 1, lost.index, lost.timestamp, bytes(range(16)))
+    holder.engine.put(f"log:{partition}", [(lost.index.to_bytes(8), stale.data)])
+    holder.engine.commit()
+
+    assert not replaced.is_kept(wait_ms=9000)
 
 
 @pytest.mark.slow

@@ -1,5 +1,6 @@
 """Snapshots of a simulated host's disk, and the steps by which a cluster gets two histories."""
 
+from itertools import groupby
 from unittest.mock import patch
 
 from node_cores.cluster import DEFAULT, Cluster, Host, events_named
@@ -7,9 +8,11 @@ from node_cores.operator import becomes_well
 from rewind_cluster.batches import AppendRun, pack_runs
 from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
-from rewind_cluster.entry import Entry
+from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.protocol.client_messages import ANY_VERSION, AppendBatch, Code
 from rewind_cluster.raft.raft import Raft
+from rewind_node.partition.deletion import compaction
+from rewind_node.partition.deletion.entry_compaction import as_gap
 from rewind_node.state.write_counts import Outdated
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.store import Store
@@ -50,6 +53,21 @@ def delete_and_compact(cluster: Cluster, *hosts: Host, stream: str = "order-1") 
     client.send(leader, batch, *pack_runs([run]))
     assert client.answer(partition, 1)[0] == Code.OK
     cluster.until(lambda: all(host.state.replicas[partition].compacted > before for host in hosts))
+
+
+def compact_as_before_0_11(cluster: Cluster, *hosts: Host) -> None:
+    """Do `delete_and_compact` with gaps that also cover no-ops and the entries after them."""
+
+    def merge_gaps(entries, is_dead, horizon):
+        merged = []
+        pairs = [(dead or entry.kind is EntryKind.NOOP, entry) for dead, entry in zip(is_dead, entries, strict=True)]
+        for (dead, _), group in groupby(pairs, key=lambda pair: (pair[0], pair[1].term)):
+            adjacent = [entry for _, entry in group]
+            merged += [as_gap(adjacent, horizon)] if dead else adjacent
+        return merged
+
+    with patch.object(compaction, "merge_gaps", merge_gaps):
+        delete_and_compact(cluster, *hosts)
 
 
 def digests(host: Host, partition: int) -> list[bytes]:

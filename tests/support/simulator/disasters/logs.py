@@ -33,18 +33,18 @@ def open_store(engine: MemoryEngine) -> Store:
 def read_log(world: World, store: Store, partition: int) -> list[Entry]:
     """Return a stored log up to its first corrupt entry, with the originals in place of compacted entries.
 
-    A log that ends before its horizon is of no use, so it is returned as empty.
+    Compacted entries are of no use without the snapshot at their horizon, so only the prefix that lacks none counts.
     """
     entries: list[Entry] = []
-    horizon = 0
-    with suppress(DamagedError):
-        horizon = store.snapshot_row(partition).horizon
+    horizon = complete = 0
     with suppress(DamagedError):
         while len(entries) < store.farthest_index(partition):
             entry = Entry.decode(store.entry(partition, len(entries) + 1))
             entries += world.uncompacted.of(partition).originals(entry)
             horizon = max(horizon, entry.horizon)
-    return entries if horizon <= len(entries) else []
+            if horizon <= len(entries):
+                complete = len(entries)
+    return entries[:complete]
 
 
 def read_logs(world: World, store: Store) -> Logs:

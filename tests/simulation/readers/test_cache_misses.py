@@ -12,7 +12,7 @@ from simulator.run import run
 from rewind_node.partition.read_replies import ReadReplies
 from rewind_node.storage.base.page_cache import WAITING, PageCache
 
-KINDS = {"short": short_runs.FIRST_SEED, "deletions": 2_000_001, "tags": 4_000_001}
+KINDS = {"short": short_runs.FIRST_SEED, "deletions": 2_000_002, "tags": 4_000_001}
 WRITING_READ = Plant(
     "write within an attempt",
     "a read commits the store",

@@ -318,9 +318,18 @@ def test_deletions_on_a_full_disk_keep_rows_compressed_although_the_setting_is_o
     cluster = make_cluster(nodes=1, partitions=1, program=(*python_with("rewind_node"), "-c", NODE_WITH_SHORT_DELAYS))
     node = cluster.nodes[0]
     mount(node.directory, size=30 << 20)
+    probes = (b"probe %d " % number * 10 for number in count())
+
+    def compresses() -> bool:
+        store.append("probe", NewEvent("Probe", (part := next(probes)) * 10))
+        return not any(part in file.read_bytes() for file in (node.directory / "shard-0").iterdir())
+
     with rewind.connect(cluster.serve().url, timeout=60) as store:
+        assert not compresses()
         for setting in (("compression", "zstd"), ("defrag-every", "1s")):
             assert run(cluster, "settings", *setting).code == 0
+        # Events that come before the node's next maintenance stay plain, and would leave no room for a second copy.
+        until(compresses, "the node follows the setting")
         for _ in range(150):  # Uncompressed they would fill the disk, and the deletion rewrites them all.
             store.append("doomed", NewEvent("Secret", WORD * 9))
             store.append("kept", NewEvent("Public", b"stays " * 10_000))

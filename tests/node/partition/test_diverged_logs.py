@@ -356,12 +356,15 @@ def test_a_replaced_replica_that_has_diverged_is_not_repaired_with_the_leaders_g
 
 
 @pytest.mark.slow
-def test_a_replaced_replica_is_kept_if_a_shorter_history_ends_in_its_gap(replaced):
+@pytest.mark.parametrize("is_idle", [True, False], ids=["it ends with a membership", "it ends with records"])
+def test_a_replaced_replica_is_kept_if_a_shorter_history_ends_in_its_gap(replaced, is_idle):
     replaced.write("." * 20 + "k")
     delete_and_compact(replaced.cluster, replaced.holder)
     replaced.lose_holder()
     replaced.write(".")
     replaced.replace_holder(compacts=False)
+    if not is_idle:
+        replaced.write(".")
     end = Store(replaced.spare.engine).last_index(replaced.partition)
     gap = replaced.entry(replaced.holder, end)
     assert (gap.index > end, gap.term) == (True, replaced.entry(replaced.spare, end).term)

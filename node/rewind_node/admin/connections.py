@@ -15,6 +15,7 @@ from starlette.types import ASGIApp
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from rewind_cluster.access.tls import Certificate
+from rewind_cluster.util.async_sockets import accept, wait_readable
 
 # This limits the active connections, and separately those that have sent nothing yet. Beyond it, the one that has been
 # idle longest is closed.
@@ -104,7 +105,7 @@ class Server(uvicorn.Server):
             tasks.create_task(self.serve(sockets=[]))
             while True:
                 try:
-                    accepted, _ = await asyncio.get_running_loop().sock_accept(listening)
+                    accepted = await accept(listening)
                 except OSError:
                     await asyncio.sleep(ACCEPT_RETRY_S)
                     continue
@@ -119,7 +120,8 @@ class Server(uvicorn.Server):
             with suppress(OSError), ExitStack() as closing:
                 closing.enter_context(accepted)
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                    is_tls = await _first_byte(accepted) == TLS_HANDSHAKE
+                    await wait_readable(accepted)
+                    is_tls = accepted.recv(1, socket.MSG_PEEK) == TLS_HANDSHAKE
                     accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                     closing.pop_all()  # The transport owns the socket from here on.
                     await asyncio.get_running_loop().connect_accepted_socket(
@@ -129,14 +131,3 @@ class Server(uvicorn.Server):
                     )
         finally:
             self._pending.pop(accepted, None)
-
-
-async def _first_byte(accepted: socket.socket) -> bytes:
-    """Peek at the first byte of a connection."""
-    loop, arrived = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(accepted, arrived.set)
-    try:
-        await arrived.wait()
-    finally:
-        loop.remove_reader(accepted)
-    return accepted.recv(1, socket.MSG_PEEK)

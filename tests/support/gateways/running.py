@@ -200,7 +200,11 @@ def in_thread(
         started.set()
         await gateway.serve(listening)
 
-    thread = threading.Thread(target=asyncio.run, args=(serve(),), daemon=True)
+    def run() -> None:
+        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # as `run_gateway`, also on Windows
+            runner.run(serve())
+
+    thread = threading.Thread(target=run, daemon=True)
     thread.start()
     assert started.wait(WAIT_S)
     try:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
-OLD_VERSION, OLD_RELEASE = "0.10.0", "a2748b62963041aa8affd0657a704cf38068d499"
+OLD_VERSION, OLD_RELEASE = "0.11.0", "a4d607738d7cdf306176467319f19a651d5c4b50"
 
 
 def command_lines(text: str) -> list[str]:

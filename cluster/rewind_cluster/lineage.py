@@ -103,6 +103,7 @@ class LogEnd(msgspec.Struct, frozen=True, array_like=True):
     `voter`: the log is intact, and was a voter's or is restored. `damaged`: it is reported only up to its first damage.
     `incomplete`: it ends before the snapshot that its compacted entries need, so it is reported as damaged before them.
     `stored_index`: the index of a damaged log's last entry behind the damage, 0 for an intact log.
+    `first_records`: the index and digest of the first records in each of its latest terms. Older versions omit them.
     """
 
     partition: Number
@@ -119,6 +120,7 @@ class LogEnd(msgspec.Struct, frozen=True, array_like=True):
     damaged: bool
     incomplete: bool = False
     stored_index: Number = 0
+    first_records: Annotated[tuple[tuple[Number, bytes], ...], Meta(max_length=TERMS_REPORTED_MAX)] = ()
 
     @property
     def last_term(self) -> int:

@@ -204,7 +204,8 @@ def _contains_applied(log: LogEnd, other: LogEnd) -> bool:
     """Return whether a log contains the last entry that another has applied, and so all before it.
 
     Index and term identify an entry, unless a rollback has made the cluster use them twice. Digests and timestamps
-    reveal most such cases, and in the others the learner finds its log corrupt and is replaced.
+    reveal most such cases, above all the digest of a term's first records, which compaction keeps. In the other cases
+    the learner finds its log corrupt and is replaced.
     """
     if other.applied > log.index or other.applied_timestamp > log.timestamp:
         return False
@@ -212,6 +213,9 @@ def _contains_applied(log: LogEnd, other: LogEnd) -> bool:
         return other.applied_digest == log.digest
     if other.applied == log.applied:
         return other.applied_digest == log.applied_digest
+    digests = dict(log.first_records)
+    if any(index <= other.applied and digests.get(index, digest) != digest for index, digest in other.first_records):
+        return False
     terms = [term for term, start in log.term_starts if start <= other.applied]
     return not terms or terms[-1] == other.applied_term
 

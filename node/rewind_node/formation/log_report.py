@@ -211,12 +211,13 @@ def _replica_state(store: Store, partition: int) -> ReplicaState | None:
 
 def _end(partition: int, log: RaftLog, term: int, applied: int, *, voter: bool, damaged: bool) -> LogEnd:
     last_applied = log.entry(applied) if applied else None
+    term_starts = tuple(log.term_starts()[-TERMS_REPORTED_MAX:])
     return LogEnd(
         partition=partition,
         index=log.last_index,
         digest=log.last_digest,
         timestamp=log.last_timestamp,
-        term_starts=tuple(log.term_starts()[-TERMS_REPORTED_MAX:]),
+        term_starts=term_starts,
         raft_term=max(term, log.last_term),
         applied=applied,
         applied_term=last_applied.term if last_applied else 0,
@@ -224,7 +225,16 @@ def _end(partition: int, log: RaftLog, term: int, applied: int, *, voter: bool, 
         applied_timestamp=last_applied.last_timestamp if last_applied else 0,
         voter=voter,
         damaged=damaged,
+        first_records=tuple(found for _, start in term_starts if (found := _first_records(log, start))),
     )
+
+
+def _first_records(log: RaftLog, start: int) -> tuple[int, bytes] | None:
+    """Return the index and digest of the first records from an index on. They have a time from their leader's clock."""
+    with suppress(DamagedError):
+        entries = map(log.entry, range(start, log.last_index + 1))
+        return next(((entry.index, entry.digest) for entry in entries if entry.kind is RECORDS), None)
+    return None
 
 
 def _last_context(store: Store, partition: int, log: RaftLog, indexed: int) -> int:

@@ -482,6 +482,27 @@ def test_a_backup_that_is_newer_than_the_survivor_wins(site):
     assert record.lineage.source.until
 
 
+def test_seeds_wait_if_a_longer_history_has_other_entries_in_the_same_term(make_site):
+    site = make_site(1, partitions=1)
+    (n1,) = site.hosts
+    site.stop()
+    snapshot = copy.deepcopy(n1.engine)
+    n1.start()
+    site.append("order", "lost in the rollback")
+    backup = site.back_up()
+    site.stop()
+    n1.engine = snapshot
+    n1.start()
+    site.append("order", "after", "the", "rollback")
+    site.stop()
+    site.restore(site.cluster.add_host("n2"), backup)
+    site.recover(snapshot_time=1 << 60)
+
+    site.start()
+
+    assert "have applied different entries in partition 1" in site.reasons_to_wait(n1)
+
+
 def test_seeds_that_applied_different_histories_wait_and_then_keep_one_without_valid_checkpoints(make_site):
     site = make_site(1, partitions=1)
     (n1,) = site.hosts

@@ -17,6 +17,7 @@ from rewind_cluster.protocol.client_messages import pack_chunk
 from rewind_cluster.records import NO_SESSION, RecordBatch, pack_run
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.deletion.expiry import watermark_up_to
+from rewind_node.partition.indexes import deletion_table
 from rewind_node.partition.indexes.deletion_table import DeletionTable
 from rewind_node.partition.indexes.stream_cache import CachedStream, StreamCache
 from rewind_node.partition.indexes.stream_index import StreamIndex
@@ -185,6 +186,30 @@ MUTATIONS = {
 def test_the_model_finds_a_planted_bug(name: str) -> None:
     with planted(Plant(name, "", "", 0, (), (MUTATIONS[name],))), pytest.raises((AssertionError, DamagedError)):
         list(map(run_randomly, range(6)))
+
+
+@pytest.mark.parametrize("loaded_at_once", [1, 2, 1024])
+def test_a_start_loads_the_deletions_across_batches_and_filters(monkeypatch, loaded_at_once: int) -> None:
+    monkeypatch.setattr(deletion_table, "LOADED_AT_ONCE", loaded_at_once)
+    monkeypatch.setattr(deletion_table, "FILTER_STREAMS_MIN", 3)
+    partition = Partition(0)
+    partition.append(1, {"expired": 1})
+    partition.expire(0)
+    for context in CONTEXTS:
+        for stream in STREAMS:
+            partition.append(context, {stream: 2})
+            partition.append(context, {stream: 1}, DeletionRequest(Tombstone.DELETED))
+    partition.checkpoint()
+    applied = partition.index.deletions
+
+    partition.restart()
+
+    loaded = partition.index.deletions
+    assert (loaded.watermarks, loaded.deleted_events) == (applied.watermarks, applied.deleted_events)
+    for context in CONTEXTS:
+        assert loaded.of_streams(context, STREAMS).keys() == set(STREAMS)
+        assert loaded.revision(context) == applied.revision(context)
+        assert loaded.last_to_hide(context, LARGE) == applied.last_to_hide(context, LARGE)
 
 
 def test_the_index_keeps_a_steady_size_under_retention() -> None:

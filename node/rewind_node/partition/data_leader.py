@@ -19,6 +19,9 @@ from rewind_node.partition.replica import Leader, Replica
 from rewind_node.storage.base.page_cache import WAITING
 
 SNAPSHOT_INTERVAL_US = 10_000_000  # The pause after a snapshot is this long, plus this long for each MiB of its size.
+# It is that much longer for each so many sessions, too. Those of departed clients stay, and would otherwise be most of
+# what a quiet partition with retention logs and backs up.
+SESSIONS_PER_INTERVAL = 1024
 
 
 class DataLeader(Leader):
@@ -166,7 +169,7 @@ class DataLeader(Leader):
                 self.appender.log_records(body, wall_us)
             if removals:
                 return False  # It waits until those removals are applied, so that it has none of their reasons.
-            size = PART_BYTES
+            size = PART_BYTES * (1 + len(self._index.sessions) // SESSIONS_PER_INTERVAL)
             for body in pack_snapshot(self._index.snapshot(), self._raft.log.last_index + 1):
                 self.appender.log_records(body, wall_us)
                 size += len(body)

@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -10,12 +10,14 @@ from pathlib import Path
 from statistics import mean, median
 
 from chaos.nodes import anonymous_bytes
+from chaos.soak.counting import COUNTED_SHARE
 from chaos.soak.deployment import Deployment
-from chaos.soak.site import Journal
+from chaos.soak.site import Journal, Site
 
 WINDOW_S = 600
 SAMPLE_S = 1.0
-RATE_SHARE_MIN = 0.9  # of the first window's rate
+COUNT_FACTOR_MAX = 1.1  # times the first window's count
+RATE_SHARE_MIN = 0.5  # of the first window's rate. The speed of a virtual machine can vary by a fifth.
 
 
 @dataclass(frozen=True)
@@ -30,13 +32,17 @@ class Usage:
 
 @dataclass(frozen=True)
 class Window:
-    """The figures of one window. `command_ms` is the median, and `fixed_work_ms` the mean of `_fixed_work_ms`."""
+    """The figures of one window. `command_ms` is the median, and `fixed_work_ms` the mean of `_fixed_work_ms`.
+
+    `counts` do not depend on the machine's speed; see `_counts`.
+    """
 
     seconds: int
     commands_per_s: float
     command_ms: float
     fixed_work_ms: float
     processes: dict[str, Usage]
+    counts: dict[str, float]
 
 
 def measure(deployment: Deployment, seconds: int) -> Window:
@@ -59,7 +65,28 @@ def measure(deployment: Deployment, seconds: int) -> Window:
             cpu_ms = 1000 * (cpu_s[-1] - cpu_s[0]) / max(1, len(took_s))
             processes[name] = Usage(pid, median(memory) / 1e6, median(descriptors), cpu_ms)
     rate = len(took_s) / (ended_s - begun_s)
-    return Window(seconds, rate, 1000 * median(took_s or [0]), mean(fixed_work_ms), processes)
+    counts = _counts(deployment.site, begun_s, ended_s, max(1, len(took_s)))
+    return Window(seconds, rate, 1000 * median(took_s or [0]), mean(fixed_work_ms), processes, counts)
+
+
+def _counts(site: Site, begun_s: float, ended_s: float, commands: int) -> dict[str, float]:
+    """Return the typical number of Python calls of each kind of work, and the nodes' requests for a command.
+
+    The calls are those of the window's second half, because a node reads a stream in another way once it has cached it.
+    """
+    calls, times = defaultdict(list), Counter()
+    for at, name, count in site.read(Journal.CALLS):
+        times[name] += begun_s <= float(at) < ended_s
+        if (begun_s + ended_s) / 2 <= float(at) < ended_s:
+            calls[name].append(int(count))
+    typical = {f"calls, {name}": _interquartile_mean(own) for name, own in calls.items()}
+    return typical | {f"{name}s a command": times[name] / COUNTED_SHARE / commands for name in ("read", "append")}
+
+
+def _interquartile_mean(values: list[int]) -> float:
+    """Return the mean of the middle half. Unlike a median, it does not jump between two equally common values."""
+    quarter = len(values) // 4
+    return mean(sorted(values)[quarter : len(values) - quarter])
 
 
 def _fixed_work_ms() -> float:
@@ -76,9 +103,14 @@ def _sample(pid: int) -> tuple[int, int, float]:
     return anonymous_bytes(pid), len(list((process / "fd").iterdir())), cpu_s
 
 
-def has_slowed(first: Window, last: Window) -> bool:
-    """Return whether the rate has fallen by more than a tenth. Shorter windows are noisy, so only a halt counts."""
-    return last.commands_per_s <= (RATE_SHARE_MIN * first.commands_per_s if first.seconds >= WINDOW_S else 0)
+def slowdowns(first: Window, last: Window) -> Iterator[str]:
+    """Yield what has slowed down. Shorter windows are noisy, so only a halt counts in them."""
+    is_full = first.seconds >= WINDOW_S
+    if last.commands_per_s <= is_full * RATE_SHARE_MIN * first.commands_per_s:
+        yield "the rate of commands has fallen by half or more"
+    for name, count in first.counts.items():
+        if is_full and last.counts.get(name, 0) > COUNT_FACTOR_MAX * count:
+            yield f"`{name}` has risen by more than a tenth"
 
 
 def comparison(first: Window, last: Window) -> Iterator[str]:
@@ -91,6 +123,8 @@ def comparison(first: Window, last: Window) -> Iterator[str]:
     yield f"{'commands a second':20}{pair(first, last, 'commands_per_s')}"
     yield f"{'median command, ms':20}{pair(first, last, 'command_ms', 2)}"
     yield f"{'fixed work, CPU ms':20}{pair(first, last, 'fixed_work_ms', 2)}"
+    for name in sorted(first.counts.keys() & last.counts.keys()):
+        yield f"{name:20}{first.counts[name]:8.2f} → {last.counts[name]:.2f}"
     yield f"{'process':20}{'memory, MB':^19}{'descriptors':^19}{'CPU ms a command':^19}"
     for name in sorted(first.processes.keys() & last.processes.keys()):
         both = before, after = first.processes[name], last.processes[name]

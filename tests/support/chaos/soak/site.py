@@ -15,6 +15,7 @@ class Journal(StrEnum):
     """A file to which several processes append lines of words."""
 
     COMMANDS = "commands"  # when each command ended, and how long it took
+    CALLS = "calls"  # when some work ended, its name, and its number of Python calls
     ACKNOWLEDGED = "acknowledged"  # the kind and the reference of each event that a command has returned
     FORGOTTEN = "forgotten"  # the customers for whom `forget` has returned
     MAILS = "mails"  # the reference and the key of each effect

@@ -118,6 +118,7 @@ class ClientProtocol:
         self._subscriptions = subscriptions
         self._clients: dict[bytes, Client] = {}
         self._announced: MapIs | None = None
+        self._rows: tuple[int, list[SlotsRow], list[ReplicasRow]] = -1, [], []  # with the index of their map
         self._authorizer = Authorizer(state)
         self.administration = Administration(state)
         self.appends = AppendRequests(state, self._refuse_malformed)
@@ -247,19 +248,17 @@ class ClientProtocol:
     def map_message(self, request: int) -> MapIs:
         """Return the map as this node has it, leaders included."""
         state = self._state
+        slots, replicas = self._partition_rows()
         return MapIs(
             request=request,
             cluster_id=state.cluster_map.cluster_id,
             index=state.cluster_map.index,
-            slots=[SlotsRow(*pair) for pair in state.cluster_map.slot_ranges()],
+            slots=slots,
             nodes=[NodeRow(info.id, info.name, info.address) for info in state.cluster_map.nodes.values()],
             leaders=[LeaderRow(partition, term, leader) for partition, (term, leader) in state.leaders.known.items()],
             replicas=[
                 ReplicasRow(CONTROL, [member.node for member in state.membership(CONTROL).members.values()]),
-                *(
-                    ReplicasRow(partition, state.cluster_map.replica_nodes(partition))
-                    for partition in state.cluster_map.partitions
-                ),
+                *replicas,
             ],
             level=state.cluster_map.level,
             ancestors=tuple(ancestor.cluster_id for ancestor in state.cluster_map.bootstrap_record.ancestors),
@@ -267,6 +266,15 @@ class ClientProtocol:
             splits=tuple(ancestor.split for ancestor in state.cluster_map.bootstrap_record.ancestors),
             rate_limited=tuple(context for context, each in state.cluster_map.limited_contexts.items() if each.rate),
         )
+
+    def _partition_rows(self) -> tuple[list[SlotsRow], list[ReplicasRow]]:
+        """Return the data partitions' rows. They are kept, because all clients ask at once when a node fails."""
+        cluster_map = self._state.cluster_map
+        if self._rows[0] != cluster_map.index:
+            slots = [SlotsRow(*pair) for pair in cluster_map.slot_ranges()]
+            replicas = [ReplicasRow(each, cluster_map.replica_nodes(each)) for each in cluster_map.partitions]
+            self._rows = cluster_map.index, slots, replicas
+        return self._rows[1:]
 
     # Handshake.
 

@@ -42,6 +42,16 @@ def test_a_move_is_announced_once_by_the_old_and_the_new_nodes(client):
     assert announcers(client) == ["n1", "n2", "n3", "n4"]
 
 
+def test_every_node_answers_with_the_new_replicas_after_a_move(client):
+    hosts = client.cluster.hosts
+    move = PlacementChange(1, [host.node_id for host in hosts[1:4]], pinned=True)
+
+    client.cluster.leader(CONTROL).state.control.change(lambda: [move], lambda *_: None)
+    client.cluster.turns(2500)
+
+    assert all(set(host.core.client_protocol.map_message(1).replicas[1].node_ids) == {*move.nodes} for host in hosts)
+
+
 def test_a_new_node_is_announced_by_all(client):
     client.cluster.add_host("n7").start()
 

@@ -11,6 +11,7 @@ because the partitions that it leaves out would be read again from the start. A 
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 
 from rewind.advice import Advice, advised
 from rewind.errors import InvalidArgument
@@ -18,6 +19,7 @@ from rewind_cluster.names import PARTITIONS_MAX, shown
 from rewind_cluster.wire import UINT_MAX
 
 _FIELDS = 3
+_PARSED_MAX = 16  # A projection and those who wait for it parse each checkpoint many times.
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +111,12 @@ def parse_token(kind: str, text: object) -> tuple[Origin, dict[int, int]]:
     if len(fields) != _FIELDS or not _is_number(fields[1]):
         raise InvalidArgument(f"{kind} {shown(text)} cannot be read; give one as it was returned")
     cluster_id, context, pairs = fields
-    return Origin(cluster_id, int(context)), dict(_parse_pair(kind, pair) for pair in pairs.split(",") if pair)
+    return Origin(cluster_id, int(context)), _parse_pairs(kind, pairs).copy()
+
+
+@lru_cache(maxsize=_PARSED_MAX)
+def _parse_pairs(kind: str, pairs: str) -> dict[int, int]:
+    return dict(_parse_pair(kind, pair) for pair in pairs.split(",") if pair)
 
 
 def _parse_pair(kind: str, pair: str) -> tuple[int, int]:

@@ -47,6 +47,14 @@ def test_what_is_no_token_is_refused(token: object) -> None:
         read_token(token, ORIGIN)
 
 
+def test_a_caller_may_change_the_positions_that_it_has_read() -> None:
+    token = make_token(ORIGIN, {1: 5})
+
+    read_token(token, ORIGIN)[1] = 6
+
+    assert read_token(token, ORIGIN) == {1: 5}
+
+
 def test_a_checkpoint_may_be_used_as_a_token() -> None:
     checkpoint = make_token(ORIGIN, {1: 5, 2: 0})
 

@@ -20,7 +20,7 @@ from rewind_node.storage.base.page_cache import WAITING
 
 SNAPSHOT_INTERVAL_US = 10_000_000  # The pause after a snapshot is this long, plus this long for each MiB of its size.
 # It is that much longer for each so many sessions, too. Those of departed clients stay, and would otherwise be most of
-# what a quiet partition with retention logs and backs up.
+# what a quiet partition with retention logs and backs up. Under `--max-bytes`, appends may wait for the compaction.
 SESSIONS_PER_INTERVAL = 1024
 
 
@@ -169,7 +169,8 @@ class DataLeader(Leader):
                 self.appender.log_records(body, wall_us)
             if removals:
                 return False  # It waits until those removals are applied, so that it has none of their reasons.
-            size = PART_BYTES * (1 + len(self._index.sessions) // SESSIONS_PER_INTERVAL)
+            sessions = 0 if self.appender.has_size_limits else len(self._index.sessions)
+            size = PART_BYTES * (1 + sessions // SESSIONS_PER_INTERVAL)
             for body in pack_snapshot(self._index.snapshot(), self._raft.log.last_index + 1):
                 self.appender.log_records(body, wall_us)
                 size += len(body)

@@ -29,6 +29,7 @@ from rewind.errors import RewindError
 from rewind.events import Event
 from rewind.formats.lost_beginnings import REMOVALS, WHOLE_EXPORT, LostBeginnings
 from rewind.tokens import make_token, parse_token
+from rewind_cluster.deletion.requests import Tombstone
 
 
 class Bound(NamedTuple):
@@ -148,8 +149,10 @@ class LaterDeletions:
         else:
             return
         is_certain = is_certain and not self._precedes_split(span)
-        for stream, version in self._suspects(span, first_hole) if first_hole else ():
-            if is_certain or (span.start == Bound(0) and streams.lacks_beginning(stream, version)):
+        for first in self._suspects(span, first_hole) if first_hole else ():
+            stream = first.stream
+            has_lost = is_certain or (span.start == Bound(0) and streams.lacks_beginning(stream, first.version))
+            if has_lost and first.type != Tombstone.DELETED:  # Nobody can use a deleted stream's events any more.
                 raise RewindError(
                     "the export is incomplete: a later truncation or deletion has removed events of its range, perhaps "
                     f"from stream {stream!r}; {WHOLE_EXPORT}"
@@ -174,8 +177,8 @@ class LaterDeletions:
             first_hole, is_certain = everything.holes[span.partition].judge(span)
         return first_hole, is_certain and all(self._is_exported(each.stream) for each in self._tombstones(span, ""))
 
-    def _suspects(self, span: Span, first_hole: int) -> Iterator[tuple[str, int]]:
-        """Yield the streams from which a later deletion has removed unexported events, each with its first version."""
+    def _suspects(self, span: Span, first_hole: int) -> Iterator[Event]:
+        """Yield the first event of each stream from which a later deletion has removed unexported events."""
         for tombstone in self._tombstones(span, self._prefix):
             if not self._is_exported(stream := tombstone.stream):
                 continue
@@ -184,7 +187,7 @@ class LaterDeletions:
             consistency: Consistency = "any" if span.node_id else "leader"
             first = next(self._store.read(stream, after=None, limit=1, consistency=consistency, at_least=token), None)
             if first and first.position > first_hole and self._exported.streams.lacks_before(stream, first.version):
-                yield stream, first.version
+                yield first
 
     def _tombstones(self, span: Span, prefix: str) -> Iterator[Event]:
         removals = Filter(REMOVALS, prefix)

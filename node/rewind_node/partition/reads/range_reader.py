@@ -24,6 +24,7 @@ read by query scans for a client below feature level 5, which must stop at a del
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain, groupby, islice
 from operator import attrgetter
@@ -45,7 +46,8 @@ from rewind_node.partition.reads.selection import LoggedRun, RemovedRun, Selecti
 from rewind_node.storage.base.compression import open_frame
 from rewind_node.storage.base.errors import NotCachedError
 from rewind_node.storage.base.layout import U64, log_table
-from rewind_node.storage.log.log_pieces import PIECE_BYTES
+from rewind_node.storage.base.page_cache import AHEAD_ITEMS_MAX
+from rewind_node.storage.log.log_pieces import PIECE_BYTES, has_pieces
 from rewind_node.storage.log.store import PositionRow, Store, StreamRow
 
 RECENT_BYTES_MAX = 8 * 1024 * 1024  # the cache holds about a second's appends; unpacked they take four times this size
@@ -198,6 +200,7 @@ class RangeReader:
         self._store = store
         self._recent: OrderedDict[tuple[int, ...], tuple[int, Runs]] = OrderedDict()
         self._recent_bytes = 0
+        self._dense_stops: dict[int, tuple[int, int, int]] = {}  # by partition: context, position and `dense_index`
 
     def read(
         self, index: EventIndex, context: int, after: int, selection: Selection, limits: Limits, *, reverse: bool
@@ -245,10 +248,18 @@ class RangeReader:
         store, partition, found = self._store, read.index.partition, read.found
         indexes = (row.index for row in islice(read.rows_after(min(found.through, head)), read.limits.count_max))
         if read.dense_index and not read.reverse:
+            self._dense_stops[partition] = read.context, found.through, read.dense_index
+        # A read that misses its first entry usually continues one that has stopped there.
+        context, through, dense_index = self._dense_stops.get(partition, (0, 0, 0))
+        if (context, through) == (read.context, found.through) and not read.reverse:
             # The next read begins at this row of the index, so its page must not wait for room in the disk's queue.
             store.fetch_entries(partition, islice(indexes, 1))
             count = min(read.limits.count_max - found.events, head - found.through)
-            store.read_ahead(partition, read.dense_index, max(0, count))
+            store.read_ahead(partition, dense_index, max(0, count))
+            # Only further pieces need lookups. Their table may be missing, or be corrupt in another log's rows.
+            with suppress(NotCachedError, DamagedError):
+                if not has_pieces(store.engine, partition, dense_index, dense_index + AHEAD_ITEMS_MAX):
+                    return
         store.fetch_entries(partition, indexes)
 
     def _read_by_index(self, read: RangeRead, query: Query, end: int) -> None:

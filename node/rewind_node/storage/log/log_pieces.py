@@ -99,6 +99,11 @@ def read_slice(engine: Tables, partition: int, index: int, stored: bytes, start:
     return joined[skipped : skipped + stop - start]
 
 
+def has_pieces(reader: TablesReader, partition: int, first: int, last: int) -> bool:
+    """Return whether any of the entries `first` to `last` has further pieces."""
+    return any(reader.scan(PIECES, KEY.pack(partition, first, 0), KEY.pack(partition, last + 1, 0), stored=True))
+
+
 def has_compressed_rows(reader: TablesReader, partition: int, first: int, last: int) -> bool:
     """Return whether any row of the entries `first` to `last` is compressed."""
     log = reader.scan(log_table(partition), U64.pack(first), U64.pack(last + 1), stored=True)

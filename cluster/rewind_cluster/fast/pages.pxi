@@ -18,7 +18,8 @@ cdef extern from *:
 
 cdef enum:
     MISSING_PAGES_MAX = 512  # per lookup, which is more than may be requested at once
-    SKIPPED_LEAVES_MAX = 64
+    SKIPPED_LEAVES_MAX = 256  # if they are adjacent in the file, and so share few requests
+    SCATTERED_LEAF_COST = 4  # Any other counts as so many.
     RECENT_PAGES = 4096
 
 cdef double RECENT_S = 0.1  # A page that was cached is believed to stay so for this long, which saves system calls.
@@ -89,9 +90,9 @@ cdef class PageTrees(MappedTrees):
         if not depth or not self.visits_left:
             return -1
         if not self.has(number):
-            if self.skips_left < 2 or depth != self.leaf_depth:
+            if self.skips_left <= SCATTERED_LEAF_COST or depth != self.leaf_depth:
                 return -1
-            self.skips_left -= 1
+            self.skips_left -= 1 if len(self.found) > 1 and self.found[-2] == number - 1 else SCATTERED_LEAF_COST
             return wanted - 1
         self.visits_left -= 1
         cdef bint is_branch = self.field(page, PAGE_FLAGS_AT, 2) & BRANCH_PAGE

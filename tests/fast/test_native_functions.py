@@ -23,7 +23,7 @@ from rewind_node.storage.base.layout import U64_MAX, seal
 
 # These need a store; see `test_native_readers`.
 READERS = {"add_entries", "read_parts", "packed_chunk", "_row_in", "_unconfirmed"}
-APPLYING = {"apply_records"}  # See `test_native_applying`.
+APPLYING = {"apply_records", "apply_entries"}  # See `test_native_applying`.
 TAKE_BYTES = [
     name for name, call in USUAL.items() if bytes in map(type, call) and name not in {"_set_fields", "_join_items"}
 ]

@@ -10,6 +10,7 @@ cdef object pack = Encoder().encode, record_digest = xxh3_64_intdigest, body_dig
 
 cdef enum:  # Part of the stored format, so they never change; see `rewind_cluster.entry`.
     FORMAT_AT = 1
+    FLAGS_AT = 3
     CONTEXT_AT = 4
     TERM_AT = 8
     INDEX_AT = 16

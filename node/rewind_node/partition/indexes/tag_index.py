@@ -63,6 +63,7 @@ class TagIndex:
             for row in islice(streams.rows(context, START, 0, reverse=False), 1)
         }
 
+    # Short form: `Applier.add_tag_row` in `fast/applying.pxi`.
     def add(self, entry: Entry) -> None:
         """Add the rows of an entry that is being applied."""
         if not entry.event_count:

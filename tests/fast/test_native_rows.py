@@ -6,10 +6,14 @@ from unittest.mock import patch
 
 import pytest
 
+from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.feature_levels import COMPRESSION
+from rewind_node.storage.base.layout import U64, log_table
 from rewind_node.storage.engine import file_pages
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.engine.lmdb_reader import DATA_FILE, _wait_until_closed
+from rewind_node.storage.log.store import Store
 
 SIZES = (0, 30, 300, 300, 1500, 1500, 4080)
 ROW_COUNT = 400
@@ -197,3 +201,65 @@ def test_a_cut_or_altered_file_gives_only_its_own_bytes_or_is_left_to_lmdb(engin
                 outcomes.add(values and values[0] == value)
 
     assert outcomes == {None, True, False}
+
+
+def stored_log(engine, random):
+    """Return a store whose log has 400 indexes, with a few gaps and large entries."""
+    store, index = Store(engine), 0
+    store.raise_format(COMPRESSION)
+    store.set_compression(is_on=random.random() < 0.5)
+    store.create_partition(1)
+    while index < 400:
+        first, index = index + 1, index + random.choice([1] * 150 + [3])
+        entry = Entry.build(RECORDS, 1, index, index, NO_DIGEST, bytes(random.choice([9, 500] * 75 + [3992, 9000])))
+        store.append_entries(1, [entry if first == index else entry.as_gap(first, NO_DIGEST, 999)])
+    engine.commit_without_journal()
+    return store
+
+
+def reads_of(store, first, last, bytes_max):
+    """Return what both kinds of scan find, and their errors."""
+    found = []
+    for read in (lambda: store.scan_entries(1, first, last), lambda: store.entries(1, first, last, bytes_max)):
+        try:
+            found.extend(read())
+        except DamagedError as error:
+            found.append(str(error))
+    return found
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_batches_of_a_log_have_what_a_scan_finds_whichever_row_is_lost_or_stray(engine, seed):
+    random, table = Random(seed), log_table(1)
+    store = stored_log(engine, random)
+
+    for key in [U64.pack(index) for index in random.sample(range(1, 400), 3)]:
+        for _ in range(100):
+            first = random.randint(1, 400)
+            call = first, random.randint(first, 410), random.choice([1, 5000, 1 << 20])
+            with patch.object(engine, "numbered_values", return_value=[]):
+                expected = reads_of(store, *call)
+            assert reads_of(store, *call) == expected
+        random.choice([lambda key: engine.delete(table, [key]), lambda key: engine.put(table, [(key + b"x", b"")])])(
+            key
+        )
+        if random.random() < 0.7:
+            engine.commit_without_journal()
+
+
+def test_most_small_entries_of_a_committed_log_come_in_batches(engine):
+    store = Store(engine)
+    store.create_partition(1)
+    store.append_entries(1, [Entry.build(RECORDS, 1, index, index, NO_DIGEST, b"body") for index in range(1, 201)])
+    engine.commit_without_journal()
+
+    assert [*map(len, store.scan_batches(1, 1, 200))] == [1, 7, 31, 63, 63, 34, 1]
+
+
+@pytest.mark.parametrize("nodes_start", [0, 0xFFF0])
+def test_a_page_whose_bounds_lmdb_refuses_is_left_to_it(engine, native, tmp_path, nodes_start):
+    root, size = engine._committed_root("t"), engine.cache.pages.page_bytes
+    file = bytearray((tmp_path / DATA_FILE).read_bytes())
+    file[root * size + 14 : root * size + 16] = nodes_start.to_bytes(2, "little")
+
+    assert native.PageTrees(bytes(file), size).values(root, ROWS[0][0], 2) is None

@@ -21,6 +21,7 @@ cdef enum:  # LMDB's format; see also `rewind_node.storage.engine.lmdb_pages`.
     PAGE_NUMBER_AT = 0
     PAGE_FLAGS_AT = 10
     SLOTS_END_AT = 12
+    NODES_START_AT = 14
     PAGE_HEADER_BYTES = 16
     SLOT_BYTES = 2
     CHILD_PAGE_AT = 0  # In a branch's node, it takes the place of the next two fields.
@@ -79,11 +80,14 @@ cdef class MappedTrees:
     def __cinit__(self, const uint8_t[::1] file, uint64_t page_bytes):
         self.file, self.page_bytes, self.page_count = file, page_bytes, len(file) // page_bytes
 
-    cpdef list values(self, uint64_t root, bytes key, Py_ssize_t count):
-        """Return the values of `count` rows, of which the first has `key`, or None to leave them to LMDB."""
+    cpdef list values(self, uint64_t root, bytes key, Py_ssize_t count, bint are_numbered=False):
+        """Return the values of `count` rows, of which the first has `key`, or None to leave them to LMDB.
+
+        If they `are_numbered`, their keys must be consecutive numbers.
+        """
         found = []
         try:
-            self.collect(root, key, count, found, TREE_DEPTH_MAX)
+            self.collect(root, key, count, are_numbered, found, TREE_DEPTH_MAX)
         except Unusual:
             return None
         return found if len(found) == count else None
@@ -157,9 +161,12 @@ cdef class MappedTrees:
         cdef uint64_t kind = self.field(page, PAGE_FLAGS_AT, 2)
         expect(kind in (BRANCH_PAGE, LEAF_PAGE) and self.slot_count(page) > 0)
         expect(self.field(page, PAGE_NUMBER_AT, 8) == number)
+        expect(self.field(page, SLOTS_END_AT, 2) <= self.field(page, NODES_START_AT, 2) <= self.page_bytes)
         return kind == LEAF_PAGE
 
-    cdef int collect(self, uint64_t number, bytes key, Py_ssize_t count, list found, int depth) except -1:
+    cdef int collect(
+        self, uint64_t number, bytes key, Py_ssize_t count, bint are_numbered, list found, int depth
+    ) except -1:
         """Add the values below a page to `found`, at least one. If that is empty, they begin at `key`."""
         cdef const uint8_t *page = self.page_at(number)
         cdef bint is_leaf = self.is_leaf(page, number)
@@ -171,14 +178,20 @@ cdef class MappedTrees:
             if len(found) >= count:
                 break
             if is_leaf:
-                found.append(self.value(page, self.node_at(page, slot)))
+                node = self.node_at(page, slot)
+                expect(not are_numbered or self.key_number(page, node) == number_at(key, 0, 8) + len(found))
+                found.append(self.value(page, node))
                 continue
             if not found:
                 self.prefetch_page(self.child_at(page, slot))
             if count > 1 and slot + 1 < slots:
                 self.prefetch_page(self.child_at(page, slot + 1))
-            self.collect(self.child_at(page, slot), key, count, found, depth - 1)
+            self.collect(self.child_at(page, slot), key, count, are_numbered, found, depth - 1)
         return 0
+
+    cdef inline uint64_t key_number(self, const uint8_t *page, uint64_t node):
+        expect(self.field(page, node + KEY_BYTES_AT, 2) == 8)
+        return big_endian(self.within(page, node + NODE_HEADER_BYTES, 8), 8)
 
     cdef bytes key(self, const uint8_t *page, uint64_t node):
         cdef uint64_t size = self.field(page, node + KEY_BYTES_AT, 2)

@@ -23,7 +23,7 @@ from rewind_cluster.names import PARTITIONS_MAX
 from rewind_node.storage.base.compression import FIRST_BYTE, Compression
 from rewind_node.storage.base.disk_reserve import DiskReserve
 from rewind_node.storage.base.errors import FULL_CODES, RESTORE, StorageFailedError, disk_full
-from rewind_node.storage.base.layout import seal, unseal
+from rewind_node.storage.base.layout import U64, seal, unseal
 from rewind_node.storage.base.page_cache import PageCache, Pages
 from rewind_node.storage.base.tables import TABLE_END, Pair
 from rewind_node.storage.engine.changed_keys import ChangedKeys
@@ -220,6 +220,16 @@ class LmdbReader:
             return values
         cursor = self._transaction.cursor(self._tables[table])
         return islice(cursor.iternext(keys=False), count) if cursor.set_range(start) else ()
+
+    def numbered_values(self, table: str, first: int, count: int) -> list[bytes]:
+        """Return the values of `count` adjacent rows whose keys count up from `first`, or none if that needs `scan`."""
+        start, decode = U64.pack(first), self.compression.decode
+        if NATIVE is None or self._changed.overlap(table, start, U64.pack(first + count - 1)):
+            return []
+        if monotonic() >= self.cache.check_at:
+            self.cache.check(table, start, count)
+        found = self.cache.pages.committed_values(table, start, count, are_numbered=True) or ()
+        return [decode(table, value) if value and value[0] == FIRST_BYTE else value for value in found]
 
     def run(self, table: str, after: bytes, count: int) -> list[Pair]:
         """Return the pairs that follow the existing key `after`, in stored order; an empty `after` means the start."""

@@ -21,7 +21,7 @@ Its rules:
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import groupby, pairwise, takewhile
+from itertools import chain, groupby, pairwise, takewhile
 
 from msgspec.structs import replace
 
@@ -72,6 +72,8 @@ __all__ = ["GroupRow", "LogStore", "MarkRow", "PositionRow", "ReplicaState", "Se
 REORDERED_ROWS = 512  # Log rows that are sorted at once. A page holds about 150 at most.
 SAMPLE_BYTES = 16 * 1024  # A sequential read that waits for the disk requests one entry in so many bytes of the log.
 REPLAY_AHEAD_ROWS = 16 * 1024  # About as many small entries as a replay reads at once.
+BATCH_ROWS_MAX = 64  # A scan takes so many small entries at once. It begins with two, and quadruples their number.
+BATCH_BYTES = 32 * 1024  # A batch has about this much at most, because nothing can interrupt its page faults.
 AHEAD_CACHED_BYTES_MAX = 2 * 1024 * 1024  # A look-ahead copies the entries that are cached, so it ends after this much.
 
 
@@ -298,6 +300,11 @@ class Store:
         return found
 
     def _add_entries(self, found: list[bytes], partition: int, first: int, last: int, bytes_left: int) -> None:
+        for batch in self._small_entries(partition, first, last):
+            if (size := sum(map(len, batch))) > bytes_left:
+                break
+            found += batch
+            first, bytes_left = first + len(batch), bytes_left - size
         for index, stored in self._scan_log(partition, first, last):
             bytes_left -= len(stored) if len(stored) != PIECE_BYTES else size_of(stored)
             if found and bytes_left < 0:
@@ -309,9 +316,29 @@ class Store:
 
         The caller must finish or drop the iterator before the next write.
         """
-        for index, stored in self._scan_log(partition, first, last):
-            yield reassemble(self.engine, partition, index, stored)
+        return chain.from_iterable(self.scan_batches(partition, first, last))
 
+    def scan_batches(self, partition: int, first: int, last: int) -> Iterator[list[bytes]]:
+        """Yield the entries of `scan_entries`, small ones several at a time."""
+        for batch in self._small_entries(partition, first, last):
+            yield batch
+            first += len(batch)
+        for index, stored in self._scan_log(partition, first, last):
+            yield [reassemble(self.engine, partition, index, stored)]
+
+    def _small_entries(self, partition: int, first: int, last: int) -> Iterator[list[bytes]]:
+        """Yield batches of the entries from `first` on that have one row and one index each, and leave the rest.
+
+        The last row of a batch is read again with the next, or by `_scan_log`, so that no stray row hides between two.
+        """
+        table, count = layout.log_table(partition), 2
+        while first < last and (rows := self.engine.numbered_values(table, first, min(count, last + 1 - first))[:-1]):
+            if PIECE_BYTES in map(len, rows):
+                return
+            yield rows
+            first, count = first + len(rows), min(4 * count, BATCH_ROWS_MAX, 2 + BATCH_BYTES // (1 + len(rows[-1])))
+
+    # Short form: `_small_entries`.
     def _scan_log(self, partition: int, first: int, last: int) -> Iterator[tuple[int, bytes]]:
         """Yield the index and the log table's value (a whole entry or its first piece) for `first` to `last`."""
         index = first

@@ -40,6 +40,7 @@ deliberate forgery: anyone who can write to a log is trusted.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from enum import IntEnum
 from struct import Struct, pack, unpack_from
 from typing import Any
@@ -49,7 +50,7 @@ import msgspec
 from xxhash import xxh3_128_digest as digest
 
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.fast import native_fast_path
+from rewind_cluster.fast import native_fast_path, native_implementation
 
 HEADER = Struct(">BBHIQQQIIQ16s16s")
 CHECKSUM = Struct(">I")
@@ -322,6 +323,7 @@ def _unpack_header(data: bytes | memoryview) -> tuple[Any, ...]:
 
 
 _KINDS = {int(kind): kind for kind in EntryKind}
+_ORDINARY_START = bytes((RECORDS, ENTRY_FORMAT))
 
 
 @native_fast_path(RECORDS, Entry)
@@ -338,3 +340,19 @@ def build_entry(
 ) -> Entry:
     """Return a new entry of records, as `Entry.build` does."""
     return Entry.build(RECORDS, term, index, timestamp, previous, body, context, position, count, has_tags)
+
+
+@native_implementation(RECORDS, Entry)
+def decode_following(entry: Entry, frames: list[bytes], start: int) -> list[Entry]:
+    """Decode the frames from `start` on, as far as they are ordinary entries that continue `entry` in its term.
+
+    An *ordinary* entry has records, and is neither compacted nor split. The caller must examine the next frame itself.
+    """
+    entries: list[Entry] = []
+    with suppress(DamagedError):
+        while start < len(frames) and frames[start].startswith(_ORDINARY_START):
+            before, entry, start = entry, Entry.decode(frames[start]), start + 1
+            if (entry.index, entry.term, entry.previous_digest) != (before.index + 1, before.term, before.digest):
+                break
+            entries.append(entry)
+    return entries

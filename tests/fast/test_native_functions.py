@@ -24,6 +24,8 @@ from rewind_node.storage.base.layout import U64_MAX, seal
 # These need a store; see `test_native_readers`.
 READERS = {"add_entries", "read_parts", "packed_chunk", "_row_in", "_unconfirmed"}
 APPLYING = {"apply_records", "apply_entries"}  # See `test_native_applying`.
+# See `test_native_entries`.
+ON_ENTRIES = {"decode_following"}
 TAKE_BYTES = [
     name for name, call in USUAL.items() if bytes in map(type, call) and name not in {"_set_fields", "_join_items"}
 ]
@@ -57,7 +59,7 @@ def corrupted(value: Any) -> Iterator[Any]:
 
 
 def test_each_native_function_is_tested() -> None:
-    assert CALLS.keys() == USUAL.keys() == PAIRS.keys() - READERS - APPLYING - ON_SOCKETS
+    assert CALLS.keys() == USUAL.keys() == PAIRS.keys() - READERS - APPLYING - ON_ENTRIES - ON_SOCKETS
 
 
 @pytest.mark.parametrize("name", CALLS)

@@ -49,22 +49,39 @@ cdef int verify_body(bytes data) except -1:
     return expect(has_at(data, BODY_DIGEST_AT, digest, 16) and has_at(data, BODY_CHECKSUM_AT, digest, 4))
 
 
+cdef decode_ordinary(kind, Entry, bytes data):
+    verify_header(data)
+    expect(data[FORMAT_AT] == ENTRY_FORMAT)
+    verify_body(data)
+    cdef object index = number_at(data, INDEX_AT, 8)
+    return Entry(
+        kind, number_at(data, CONTEXT_AT, 4), number_at(data, TERM_AT, 8), index, number_at(data, POSITION_AT, 8),
+        number_at(data, COUNT_AT, 4), number_at(data, TIMESTAMP_AT, 8), data[PREVIOUS_DIGEST_AT:BODY_CHECKSUM_AT],
+        body_digest(data[:BODY_CHECKSUM_AT]), data, index, 0,
+    )
+
+
 def decode(reference, kind, Entry, stored):
-    cdef bytes data
     try:
-        data = stored
-        verify_header(data)
-        expect(data[FORMAT_AT] == ENTRY_FORMAT)
-        verify_body(data)
-        index = number_at(data, INDEX_AT, 8)
-        return Entry(
-            kind, number_at(data, CONTEXT_AT, 4), number_at(data, TERM_AT, 8), index, number_at(data, POSITION_AT, 8),
-            number_at(data, COUNT_AT, 4), number_at(data, TIMESTAMP_AT, 8), data[PREVIOUS_DIGEST_AT:BODY_CHECKSUM_AT],
-            body_digest(data[:BODY_CHECKSUM_AT]), data, index, 0,
-        )
+        return decode_ordinary(kind, Entry, stored)
     except (ValueError, TypeError):
         pass
     return reference(Entry, stored)
+
+
+def decode_following(kind, Entry, entry, list frames, Py_ssize_t start):
+    cdef bytes data
+    cdef uint64_t index = entry.index, term = entry.term
+    entries = []
+    try:
+        while start < len(frames):
+            data, index, start = frames[start], index + 1, start + 1
+            expect(len(data) >= BODY_AT and number_at(data, TERM_AT, 8) == term)
+            expect(number_at(data, INDEX_AT, 8) == index > 0 and has_at(data, PREVIOUS_DIGEST_AT, entry.digest, 16))
+            entries.append(entry := decode_ordinary(kind, Entry, data))
+    except Unusual:
+        pass
+    return entries
 
 
 @cython.final

@@ -17,7 +17,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, Protocol
 
-from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry
+from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry, decode_following
 from rewind_cluster.errors import ConflictError, DamagedError
 from rewind_cluster.raft.messages import TIMESTAMP_MAX
 
@@ -325,15 +325,16 @@ class RaftLog:
     def _slice_stored(self, first: int, last: int, bytes_max: int, *, waits: bool) -> list[Entry]:
         read = self._store.entries if waits else self._store.ready_entries
         entries: list[Entry] = []
-        index = first
-        for data in read(first, last, bytes_max):
-            entry = self._check_term(Entry.decode(data))
+        index, frames = first, read(first, last, bytes_max)
+        while len(entries) < len(frames):
+            entry = self._check_term(Entry.decode(frames[len(entries)]))
             if not entries and entry.first_index < first <= entry.index:
                 entry = entry.trimmed(first)
             if entry.first_index != index or (entries and entry.previous_digest != entries[-1].digest):
                 raise DamagedError(f"stored entry {entry.index} does not continue the log at {index}")
             entries.append(entry)
-            index = entry.index + 1
+            entries += decode_following(entry, frames, len(entries))
+            index = self._check_term(entries[-1]).index + 1
         if waits and not entries:
             raise DamagedError(f"entry {first} is missing")
         return entries

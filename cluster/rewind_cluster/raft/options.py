@@ -30,8 +30,8 @@ class RaftOptions:
     probe_bytes_max: int = 4 * 1024
     # A learner catches up in slices, one append each: as much as its node can store without delaying other partitions.
     catch_up_bytes_max: int = 192 * 1024
-    # Entries in such a slice are limited too, because even a small one costs some 20 us.
-    catch_up_entries_max: int = 128
+    # Entries in such a slice are limited too, because even a small one costs some 10 us.
+    catch_up_entries_max: int = 256
     # Unacknowledged appends per follower: more than one loop iteration ever sends.
     inflight_appends_max: int = 64
     # Unacknowledged bytes per follower. This covers 20 ms of a 1.6 Gbit/s link, and equals the log's cache.

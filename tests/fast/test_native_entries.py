@@ -5,6 +5,8 @@ from zlib import crc32
 
 import pytest
 
+from rewind_cluster.backups.entries import split_entries
+from rewind_cluster.deletion.records import Deletion, pack_deletion
 from rewind_cluster.entry import HEADER_BYTES, NO_DIGEST, RECORDS, SEALED_BYTES, Entry, EntryKind
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import PAIRS
@@ -71,3 +73,23 @@ def test_no_altered_entry_follows_another_together_with_its_successor(native):
 
     for changed in (*flipped(third), *(third[:size] for size in range(len(third))), second, fourth):
         assert len(agreed(native, "decode_following", entries[0], [first, second, changed, fourth], 1)) in (1, 2)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_joined_entries_are_split_identically(native, seed):
+    entries = random_log(Random(seed), 3)
+    first, second, third = (entry.data for entry in entries)
+
+    assert agreed(native, "split_entries", first + second + third) == split_entries(first + second + third) == entries
+    for changed in flipped(second):
+        agreed(native, "split_entries", first + changed + third)
+    for size in range(1, len(second)):
+        assert isinstance(agreed(native, "split_entries", first + second[:size]), str)
+
+
+def test_deletions_are_counted_identically(native):
+    tombstone = pack_run(RecordBatch(1, 1, 1, 0, ["a"], [2], None, None), b"$deleted")
+    bodies = [tombstone, tombstone + pack_deletion(Deletion("a", 2, 2)), RUN + MARK]
+    entries = [Entry.build(RECORDS, 1, 1, 1, NO_DIGEST, body, first_position=1, event_count=1) for body in bodies]
+
+    assert agreed(native, "count_deletions", [*entries, entries[1].as_partial(bodies[1], 9)]) == 2

@@ -4,14 +4,16 @@ import re
 from collections.abc import Iterable
 from struct import Struct
 
-from rewind_cluster.entry import HEADER_BYTES, Entry
+from rewind_cluster.entry import HEADER_BYTES, RECORDS, Entry
 from rewind_cluster.errors import DamagedError
+from rewind_cluster.fast import native_fast_path
 from rewind_cluster.records import RecordKind, iterate_body
 
 _BODY_LENGTH = Struct(">36xI")  # An entry's header has the length of its body at byte 36.
 _TOMBSTONE_TYPE = re.compile(rb"\$(?:deleted|truncated|erased)")
 
 
+@native_fast_path(RECORDS, Entry)
 def split_entries(data: bytes) -> list[Entry]:
     """Return the entries in `data` with their checksums verified, or raise `DamagedError`."""
     entries = []
@@ -25,6 +27,7 @@ def split_entries(data: bytes) -> list[Entry]:
     return entries
 
 
+@native_fast_path()
 def count_deletions(entries: Iterable[Entry]) -> int:
     """Return the number of `DELETION` records.
 

@@ -109,7 +109,8 @@ class LogEnd(msgspec.Struct, frozen=True, array_like=True):
             if entry.first_index != index + 1 or entry.previous_digest != digest:
                 raise DamagedError(f"entry {entry.index} does not continue the log that ends at entry {index}")
             index, digest = entry.index, entry.digest
-            horizon = max(horizon, entry.horizon)
+            if entry.horizon > horizon:  # `max` would cost each entry a call.
+                horizon = entry.horizon
             if index == horizon:
                 since = entry.timestamp
         return LogEnd(index, digest, entries[-1].term, entries[-1].last_timestamp, horizon, since)

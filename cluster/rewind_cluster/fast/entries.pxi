@@ -84,6 +84,42 @@ def decode_following(kind, Entry, entry, list frames, Py_ssize_t start):
     return entries
 
 
+cdef bint has_only_runs(bytes data) except -1:
+    """Return whether a verified entry is ordinary, and all its records are appends."""
+    cdef Walk walk = new_walk(data)
+    try:
+        walk.skip(BODY_AT)
+        expect(data[FORMAT_AT] == ENTRY_FORMAT and number_at(data, COUNT_AT, 4))
+        while not walk.at_end():
+            expect(walk.array_length() == 4 and walk.number() == RUN_KIND)
+            walk.number()  # the checksum
+            walk.bytes_length()  # the payload
+            walk.bytes_length()  # the events
+    except Unusual:
+        return False
+    return True
+
+
+def count_deletions(reference, entries):
+    return reference([entry for entry in entries if not has_only_runs(entry.data)])
+
+
+def split_entries(reference, kind, Entry, joined):
+    cdef bytes data
+    cdef Py_ssize_t end, start = 0
+    entries = []
+    try:
+        data = joined
+        while start < len(data):
+            end = start + BODY_AT + number_at(data, start + BODY_BYTES_AT, 4)
+            entries.append(decode_ordinary(kind, Entry, cut(data, start, end)))
+            start = end
+        return entries
+    except (ValueError, TypeError, IndexError):
+        pass
+    return reference(joined)
+
+
 @cython.final
 @cython.internal
 cdef class PartCursor:

@@ -10,7 +10,7 @@ A *session* is like Kafka's producer ID: with an append's sequence number, it le
 (`RecordBatch`) is a batch of consecutive appends of one session. An append has one *part* for each of its streams.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
 from typing import Any, NamedTuple
 
@@ -322,3 +322,13 @@ def iterate_body(body: bytes | memoryview) -> Iterator[Record]:
         raise DamagedError(f"a body's record at {offset} cannot be read: {error}") from error
     if offset != len(body):
         raise DamagedError(f"a body ends in half a record at {offset}")
+
+
+@native_fast_path()
+def with_other_records(entries: Iterable[Entry]) -> list[Entry]:
+    """Return those of some verified entries that are not just appends: they have no events, or other records too."""
+    return [
+        entry
+        for entry in entries
+        if not entry.event_count or any(record.kind != RUN for record in iterate_body(entry.body))
+    ]

@@ -75,6 +75,14 @@ def test_no_altered_entry_follows_another_together_with_its_successor(native):
         assert len(agreed(native, "decode_following", entries[0], [first, second, changed, fourth], 1)) in (1, 2)
 
 
+def test_entries_with_other_records_than_appends_are_found(native):
+    entries = random_log(Random(0), 300)
+
+    found = agreed(native, "with_other_records", entries)
+
+    assert found == [entry for entry in entries if not entry.event_count or MARK in entry.data]
+
+
 @pytest.mark.parametrize("seed", range(6))
 def test_joined_entries_are_split_identically(native, seed):
     entries = random_log(Random(seed), 3)

@@ -25,7 +25,7 @@ from rewind_node.storage.base.layout import U64_MAX, seal
 READERS = {"add_entries", "read_parts", "packed_chunk", "_row_in", "_unconfirmed"}
 APPLYING = {"apply_records", "apply_entries"}  # See `test_native_applying`.
 # See `test_native_entries`.
-ON_ENTRIES = {"decode_following", "count_deletions", "split_entries"}
+ON_ENTRIES = {"decode_following", "with_other_records", "count_deletions", "split_entries"}
 TAKE_BYTES = [
     name for name, call in USUAL.items() if bytes in map(type, call) and name not in {"_set_fields", "_join_items"}
 ]

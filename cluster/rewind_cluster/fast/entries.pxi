@@ -100,6 +100,10 @@ cdef bint has_only_runs(bytes data) except -1:
     return True
 
 
+def with_other_records(reference, entries):
+    return reference([entry for entry in entries if not has_only_runs(entry.data)])
+
+
 def count_deletions(reference, entries):
     return reference([entry for entry in entries if not has_only_runs(entry.data)])
 

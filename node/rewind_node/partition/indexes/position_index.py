@@ -13,6 +13,7 @@ from rewind_node.storage.log.store import PositionRow, Store
 
 ROW_POSITIONS_MAX = (1 << 32) - 1  # A row counts its positions in four bytes.
 HEADS_AT_ONCE = 64  # The newest positions of so many contexts are read in one step, which takes about 2 ms.
+PACKED_ROWS = 256  # `pack` takes so many at once, which fill whole blocks.
 _NO_ROWS: list[PositionRow] = []
 
 
@@ -29,6 +30,8 @@ class PositionIndex:
         self.known_heads: dict[int, int] = {}  # newest position by context; `head` reads the others from the store
         self._fresh: dict[int, list[PositionRow]] = {}  # the rows applied since the last checkpoint began, by context
         self._frozen: dict[int, list[PositionRow]] = {}  # the rows of the checkpoint in progress
+        self._blocks: list[tuple[bytes, bytes]] = []  # those of them that are packed already
+        self._unpacked: dict[int, int] = {}  # the number of the others, for the contexts in `_blocks`
         self._loaded_through: int | None = 0  # `known_heads` has the stored contexts up to this one, or all if None
 
     def head(self, context: int) -> int:
@@ -97,11 +100,23 @@ class PositionIndex:
         assert not self._frozen
         self._frozen, self._fresh = self._fresh, {}
 
+    def pack(self, count: int) -> None:
+        """Pack about so many of the checkpoint's rows in advance, because `write` must store them all in one turn.
+
+        It takes them from the end, since the first ones fill up a stored block, which compaction may yet change.
+        """
+        for context, rows in self._frozen.items():
+            while count > 0 and (stop := self._unpacked.get(context, len(rows))) > PACKED_ROWS:
+                self._blocks += self._store.pack_positions(self._partition, context, rows[stop - PACKED_ROWS : stop])
+                self._unpacked[context], count = stop - PACKED_ROWS, count - PACKED_ROWS
+
     def write(self) -> None:
         """Put the checkpoint's rows into the store."""
         for context, rows in self._frozen.items():
-            self._store.put_positions(self._partition, context, rows)
-        self._frozen = {}
+            self._store.put_positions(self._partition, context, rows[: self._unpacked.get(context)])
+        if self._blocks:
+            self._store.put_position_blocks(sorted(self._blocks))
+        self._frozen, self._blocks, self._unpacked = {}, [], {}
 
 
 def _rows_from(rows: list[PositionRow], position: int, *, reverse: bool) -> Iterator[PositionRow]:

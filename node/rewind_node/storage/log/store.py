@@ -469,6 +469,14 @@ class Store:
         """Index the positions that entries gave to their events. They must follow the context's stored ones."""
         position_blocks.append(self.engine, partition, context, rows, self._block_rows_max)
 
+    def pack_positions(self, partition: int, context: int, rows: Sequence[PositionRow]) -> list[Pair]:
+        """Return new blocks with some rows, for `put_position_blocks`."""
+        return position_blocks.pack_positions(partition, context, rows, self._block_rows_max)
+
+    def put_position_blocks(self, blocks: Sequence[Pair]) -> None:
+        """Store blocks of positions. They must follow their contexts' stored ones."""
+        self.engine.put(layout.POSITIONS, blocks)
+
     def merge_positions(self, partition: int, context: int, row: PositionRow) -> None:
         """Replace consecutive rows with one that has all their positions."""
         position_blocks.merge(self.engine, partition, context, row, self._block_rows_max)

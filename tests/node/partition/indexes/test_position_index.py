@@ -1,8 +1,11 @@
 """The position index returns the same rows from memory, from the store, and during a checkpoint."""
 
+from itertools import product
+
 import pytest
 
-from rewind_node.partition.indexes.position_index import PositionIndex
+from rewind_cluster.feature_levels import COMPACT_ROWS, DELETION
+from rewind_node.partition.indexes.position_index import PACKED_ROWS, PositionIndex
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.store import PositionRow, Store
 
@@ -53,3 +56,23 @@ def test_a_reloaded_index_finds_the_stored_rows():
 
     assert loaded.head(1) == 11
     assert list(loaded.rows(1, 4, reverse=False)) == ROWS[2:]
+
+
+@pytest.mark.parametrize("data_format", [DELETION, COMPACT_ROWS])
+@pytest.mark.parametrize("packed", [1, 3 * PACKED_ROWS, 9 * PACKED_ROWS])
+def test_rows_that_were_packed_in_advance_are_stored_only_with_the_others(data_format, packed):
+    store = Store(MemoryEngine())
+    store.raise_format(data_format)
+    index = PositionIndex(1, store)
+    rows = [PositionRow(2 * number + 1, 2, number + 5) for number in range(2 * PACKED_ROWS + 50)]
+    for stored, part in ((0, rows[:3]), (3, rows[3:])):
+        for context, row in product((2, 1), part):
+            index.add(context, row)
+        index.freeze()
+
+        index.pack(packed)
+
+        assert list(index.rows(1, 0, reverse=False)) == rows[: stored + len(part)]
+        assert list(store.position_rows(1, 1, 1)) == list(store.position_rows(1, 2, 1)) == rows[:stored]
+        index.write()
+    assert list(store.position_rows(1, 1, 1)) == list(store.position_rows(1, 2, 1)) == rows

@@ -19,7 +19,7 @@ import msgspec
 
 from rewind.arguments import check_mark, check_marks, check_stream, check_type
 from rewind.errors import InvalidArgument
-from rewind.events import Event, NewEvent
+from rewind.events import TOMBSTONE_TYPES, Event, NewEvent
 from rewind.formats.json_values import (
     IMPORTED_NESTING_MAX,
     NEGATIVE_ZERO,
@@ -41,7 +41,7 @@ from rewind_cluster.tags import join_tags, split_tags
 FIELDS = ("stream", "type", "data", "data_base64", "time", "id", "metadata", "metadata_base64", "tags")
 # A line with all of these is taken for the output of `rewind read` or `tail`, and is called *printed* below.
 LOCATION_FIELDS = frozenset(("version", "timestamp", "position", "partition"))
-PRINTED_FIELDS = LOCATION_FIELDS.union(FIELDS, ("data_text", "checkpoint", "erased", "is_tombstone"))
+PRINTED_FIELDS = LOCATION_FIELDS.union(FIELDS, ("data_text", "checkpoint", "erased", "is_tombstone", "deletes"))
 UUID_VERSION_CUSTOM = 8  # RFC 9562: a custom format
 
 Metadata = dict[str, Any] | PackedMetadata | None
@@ -59,6 +59,7 @@ class Line:
     tags: tuple[str, ...]
     id: UUID | Content  # the line's own ID, or the content to derive one from
     version: int | None  # only printed lines have one
+    deletes: bool = False
 
     def event(self, ordinal: int) -> NewEvent:
         """Return the event to append. `ordinal` is its number among its stream's lines, from 1."""
@@ -103,7 +104,9 @@ def _parse_line(text: bytes) -> Line | dict[str, int]:
     elif isinstance(metadata, PackedMetadata):  # An export by 0.3.0 leaves the tags in `metadata_base64`.
         stored_tags, packed = split_tags(metadata)
         tags, metadata = json_tags(stored_tags), None if packed is None else PackedMetadata(packed)
-    return Line(stream, kind, data, metadata, tags=tags, id=event_id, version=fields["version"] if is_printed else None)
+    if (deletes := fields.get("deletes", False)) is not False and (deletes is not True or kind not in TOMBSTONE_TYPES):
+        raise InvalidArgument("only a tombstone has 'deletes', and its value is true or false")
+    return Line(stream, kind, data, metadata, tags=tags, id=event_id, version=fields.get("version"), deletes=deletes)
 
 
 def _check_fields(fields: dict[str, Any], known: frozenset[str]) -> None:

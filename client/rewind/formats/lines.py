@@ -15,6 +15,9 @@ An exported line imports to the same bytes. `rewind.formats.line_parsing` is the
 
 A field that is `null` counts as absent, except for `data`. A line with `mark` and `value` is a tracking mark.
 
+A tombstone's line has `"deletes": true` if its deletion came during the export, and covers lines that were written
+already. It also has `version`, `timestamp`, `position` and `partition`. An import repeats that deletion in the copy.
+
 `time` is in ISO 8601. Data is respelled only if it would not fit into 1 MiB otherwise. An export writes `data` up to
 500 levels deep, and an import accepts 1,024. Duplicate keys, `NaN`, lone surrogates and integers of over 4,300 digits
 need `data_base64`. Numbers in metadata must fit 64 bits or a double, and keep only their value: `2.50` becomes `2.5`.
@@ -81,6 +84,11 @@ def located_line(event: Event) -> bytes:
     """Return an `export_line` that also has the event's place in the original, as `rewind --json read` prints it."""
     place = event.version, event.timestamp, event.position, event.partition
     return export_line(event)[:-2] + b',"version":%d,"timestamp":%d,"position":%d,"partition":%d}\n' % place
+
+
+def deleting_line(tombstone: Event) -> bytes:
+    """Return the `located_line` of a tombstone that an import carries out, because it covers earlier lines."""
+    return located_line(tombstone)[:-2] + b',"deletes":true}\n'
 
 
 def export_line(event: Event) -> bytes:

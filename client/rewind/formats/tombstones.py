@@ -5,6 +5,10 @@ from typing import Literal
 
 import msgspec
 
+from rewind_cluster.deletion.requests import Tombstone
+
+REMOVALS = Tombstone.DELETED.value, Tombstone.TRUNCATED.value  # An erasure leaves its events in their places.
+
 
 class Coverage(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     """The events that a tombstone covers: the listed `versions`, or else those below `before` or below itself."""

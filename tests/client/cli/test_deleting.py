@@ -12,9 +12,9 @@ from waiting import until
 import rewind
 from rewind import NewEvent
 from rewind.cli import deletions, program
+from rewind.cli.transfer import missing_versions
 from rewind.deletion_status import Deletions
 from rewind.events import marks_imported_gap
-from rewind.formats import lost_beginnings
 from rewind_node.core import retention
 from rewind_node.maintenance.throttle import BUSY_US
 from rewind_node.testing import MemoryCluster
@@ -152,7 +152,7 @@ def test_an_export_warns_if_a_whole_stream_or_partition_has_expired(run, store, 
 @pytest.mark.slow
 def test_the_copy_of_a_stream_whose_beginning_has_expired_is_partial(run, store, monkeypatch, tmp_path):
     monkeypatch.setattr(retention, "STEP_US", 100_000)
-    monkeypatch.setattr(lost_beginnings, "RECENT_STREAMS_MAX", 1)
+    monkeypatch.setattr(missing_versions, "RECENT_STREAMS_MAX", 1)
     old = store.with_context(store.create_context("old", ordered=True).name)
     for stream in ("cut", "whole", "cut", "whole"):
         old.append(stream, NewEvent("Said", b"1"))

@@ -14,6 +14,7 @@ from real_nodes.shell import run_script
 import rewind
 from rewind import NewEvent
 from rewind.app import Codec, Commands
+from rewind.formats.lines import deleting_line
 
 pytestmark = pytest.mark.processes
 
@@ -188,6 +189,23 @@ def test_a_user_who_may_only_append_imports_a_whole_export_but_no_continued_eras
     live.admin("user", "grant", "loader", "--read", "copy*")
     assert import_into("copy1", export())[::2] == (0, "")
     assert "'order-1' still has" in import_into("copy2", parts).err
+
+
+def test_an_import_that_repeats_a_deletion_goes_on_once_its_user_may_delete(live, shop, tmp_path):
+    shop.append("cart-1", EVENT)
+    first = live.admin("--context", "shop", "export", "cart-1")
+    shop.delete_stream("cart-1", force=True)
+    (tmp_path / "lines").write_bytes(first.encode() + deleting_line(next(shop.read("cart-1", after=None))))
+    copy = shop.with_context(shop.create_context("copy3").name)
+    user = live.user("mover", "--append", "copy3", "--read", "copy3")
+    words = "--credentials", user, "--timeout", WAIT_MAX_S, "--context", "copy3", "import", tmp_path / "lines"
+
+    refused = command(*words)
+
+    assert (refused.code, "--delete" in refused.err) == (1, True)
+    live.admin("user", "grant", "mover", "--delete", "copy3")
+    assert command(*words).code == 0
+    assert [each.type for each in copy.read("cart-1", after=None)] == ["$deleted"]
 
 
 def mask(script, live, staging, folder):

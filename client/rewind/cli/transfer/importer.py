@@ -9,6 +9,9 @@ order.
 
 The reader puts each event into the *lane* of its partition, and one task per lane sends the appends. With `in_order`
 all events share one lane.
+
+A line with `deletes` is carried out as a deletion. A repeated import then finds the earlier events of its stream
+deleted or erased. So a difference counts as a conflict only if no such line follows among the stored events.
 """
 
 import asyncio
@@ -21,7 +24,9 @@ from functools import partial
 from itertools import groupby
 
 from rewind.aio.store import AsyncStore
-from rewind.cli.transfer.imported_tombstones import ImportedTombstones
+from rewind.calls.deleting import StreamDeletion
+from rewind.calls.steps import run_steps_async
+from rewind.cli.transfer.imported_tombstones import ImportedTombstones, deletion_of
 from rewind.cli.transfer.stored_events import StoredEvents
 from rewind.errors import (
     DeadlineExceeded,
@@ -32,10 +37,11 @@ from rewind.errors import (
     StorageFull,
     WrongExpectedVersion,
 )
-from rewind.events import ANY, TOMBSTONE_TYPES, NewEvent
+from rewind.events import ANY, NO_STREAM, TOMBSTONE_TYPES, Event, NewEvent, is_imported_tombstone
 from rewind.formats.input_files import read_text
 from rewind.formats.json_objects import BadLineError, JsonObjects
 from rewind.formats.line_parsing import is_stored, parse_line
+from rewind_cluster.deletion.requests import DeletionRequest
 from rewind_cluster.names import APPEND_EVENTS_MAX
 
 APPEND_TIMEOUT_S = 60.0  # an election takes a second at worst, and a restart of all nodes a few more
@@ -70,7 +76,8 @@ class Stream:
 
     `lines`: how many of its events were read from the files. `present`: its last known version in the store, which
     `version_task` fetches. Events up to that version are compared with the stored ones instead of being appended.
-    `conflict`: the stored events differ from the files', so the rest of the stream is skipped.
+    `conflict`: the stored events differ from the files', so the rest of the stream is skipped. `difference` says how
+    an event differs, while a later deletion may still explain that. `differing` counts the events from that one on.
     """
 
     name: str
@@ -80,16 +87,22 @@ class Stream:
     present: int = 0
     version_task: asyncio.Task[None] | None = None
     conflict: bool = False
+    difference: str = ""
+    differing: int = 0
 
 
 @dataclass(slots=True, eq=False)
 class Item:
-    """One event in flight. `ordinal`: its number within its stream, from 1. `size`: the bytes of its JSON."""
+    """One event in flight. `ordinal`: its number within its stream, from 1. `size`: the bytes of its JSON.
+
+    `deletion` is sent in place of the event, and its tombstone gets that number.
+    """
 
     stream: Stream
     ordinal: int
     event: NewEvent
     size: int
+    deletion: DeletionRequest | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -132,6 +145,7 @@ class Importer:
         self._report = report
         self._in_order = in_order
         self._streams: dict[str, Stream] = {}
+        self._differing: set[Stream] = set()
         self._lanes: dict[int, Lane] = {}
         self._began_s = time.monotonic()
         self._events_read = 0
@@ -142,9 +156,11 @@ class Importer:
         self._stored = StoredEvents(store, APPEND_TIMEOUT_S, self._check_give_up)
         self._acknowledged_s = time.monotonic()  # when the last acknowledgement came
 
-    async def run(self, descriptor: int) -> None:
+    async def run(self, descriptor: int, *, is_last: bool = True) -> None:
         """Import an open file after the earlier ones. Raises `BadLineError`, or an error that retries cannot fix."""
         await self._run(partial(self._read, descriptor))
+        if is_last:
+            self._report_differences()
 
     async def run_events(self, events: AsyncIterator[tuple[str, NewEvent, int]]) -> None:
         """Like `run`, for events that come with their stream and their size."""
@@ -159,6 +175,7 @@ class Importer:
         self._acknowledged_s = self._began_s = time.monotonic()
         self._events_read = 0
         await self._run(read)
+        self._report_differences()
 
     async def _run(self, read: Callable[[asyncio.TaskGroup], Awaitable[None]]) -> None:
         bad_line: BadLineError | None = None
@@ -192,10 +209,11 @@ class Importer:
                     stream = self._stream(line.stream, line.version, tasks)
                     if line.type in TOMBSTONE_TYPES:
                         line = self.tombstones.renumber(line, text, stream.lines)
+                    item = Item(stream, stream.lines, line.event(stream.lines), len(text), deletion_of(line))
                 except RewindError as error:
                     raise BadLineError(f"line {objects.line}: {error}") from None
                 if not stream.conflict:
-                    await self._enqueue(Item(stream, stream.lines, line.event(stream.lines), len(text)), tasks)
+                    await self._enqueue(item, tasks)
                     await self._throttle()
         objects.finish()
 
@@ -272,10 +290,9 @@ class Importer:
         """Append a batch atomically, with retries. Return False if a stream is not at the expected version."""
         partition = batch[0].stream.partition
         self._gap.sent(partition, time.monotonic())
-        parts = _parts(batch)
         while True:
             try:
-                await self._store.append_many(parts, timeout=APPEND_TIMEOUT_S)
+                await self._send(batch)
             except WrongExpectedVersion as error:
                 # Another import of this file is running, or an earlier attempt of this append took effect after all.
                 stream = self._streams[error.stream]
@@ -300,6 +317,20 @@ class Importer:
                 self.counts.appended += len(batch)
                 return True
 
+    async def _send(self, batch: list[Item]) -> None:
+        store, first = self._store, batch[0]
+        if first.deletion is None:
+            await store.append_many(_parts(batch), timeout=APPEND_TIMEOUT_S)
+            return
+        # No public call erases fields below a version. The deletion is forced, because no group is meant to get these
+        # events.
+        calls, engine, expected = store._calls, store._engine, first.ordinal - 1  # noqa: SLF001
+        deletion = StreamDeletion(
+            calls, first.stream.name, first.deletion, expected, force=True, timeout=APPEND_TIMEOUT_S
+        )
+        if await run_steps_async(deletion.steps(), engine) is None:
+            raise WrongExpectedVersion(first.stream.name, expected, NO_STREAM)
+
     def _acknowledge(self, count: int) -> None:
         self._acknowledged_s = time.monotonic()
         self.counts.events += count
@@ -314,27 +345,47 @@ class Importer:
     async def _compare(self, items: list[Item]) -> None:
         """Compare events with the stored events of the same stream and version."""
         found = await self._stored.find([(item.stream.name, item.ordinal) for item in items])
+        self._acknowledged_s = time.monotonic()
         for item in items:
             stream, event = item.stream, found.get((item.stream.name, item.ordinal))
             if stream.conflict:
                 continue
-            if event is None:
-                self._conflict(stream, stream.present, f"event {item.ordinal} was deleted or has expired")
-            elif event.erased and event.id != item.event.id:
-                self._conflict(stream, stream.present, f"event {event.version} was erased")
-            elif event.id != item.event.id:
-                self._conflict(stream, stream.present, f"event {event.version} has another ID")
-            elif not is_stored(item.event, event):
-                reason = f"event {event.version} has the same ID and other content; to correct it, append a new event"
-                self._conflict(stream, stream.present, reason)
+            if difference := _difference(item, event):
+                stream.difference, stream.differing = stream.difference or difference, stream.differing + 1
+                self._differing.add(stream)
+            elif item.deletion or not stream.differing:
+                self._acknowledge(1 + stream.differing)
+                self.counts.already_present += 1 + stream.differing
+                stream.difference, stream.differing = "", 0
+                self._differing.discard(stream)
             else:
-                self._acknowledge(1)
-                self.counts.already_present += 1
+                stream.differing += 1
+            if stream.difference and item.ordinal == stream.present:
+                self._conflict(stream, stream.present, stream.difference)
+
+    def _report_differences(self) -> None:
+        for stream in sorted(self._differing, key=lambda each: each.name):
+            self._conflict(stream, stream.present, stream.difference)
 
     def _conflict(self, stream: Stream, version: int, reason: str) -> None:
         stream.conflict = True
+        self._differing.discard(stream)
         self.counts.conflicts.append((stream.name, version))
         self._report(stream.name, version, reason)
+
+
+def _difference(item: Item, event: Event | None) -> str:
+    """Return how a stored event differs from the one to import, or an empty text."""
+    if event is None:
+        return f"event {item.ordinal} was deleted or has expired"
+    if item.deletion:
+        is_same = event.type == item.event.type and not is_imported_tombstone(event)
+        return "" if is_same and (event.erased or event.data == item.event.data) else f"event {event.version} differs"
+    if event.id != item.event.id:
+        return f"event {event.version} was erased" if event.erased else f"event {event.version} has another ID"
+    if not is_stored(item.event, event):
+        return f"event {event.version} has the same ID and other content; to correct it, append a new event"
+    return ""
 
 
 def _check_version(version: int, stream: Stream) -> None:
@@ -347,7 +398,7 @@ def _check_version(version: int, stream: Stream) -> None:
 
 
 async def _next_batch(queue: deque[Item]) -> list[Item]:
-    """Dequeue events of one partition, up to the limits of an append.
+    """Dequeue events of one partition, up to the limits of an append. A deletion is a batch by itself.
 
     An event that is already stored is only compared, so its size does not count toward the limit.
     """
@@ -355,7 +406,7 @@ async def _next_batch(queue: deque[Item]) -> list[Item]:
     size = 0
     while queue and len(batch) < APPEND_EVENTS_MAX and size < BATCH_BYTES_TARGET:
         item = queue[0]
-        if batch and item.stream.partition != batch[0].stream.partition:
+        if batch and (item.stream.partition != batch[0].stream.partition or item.deletion or batch[0].deletion):
             break
         if item.stream.version_task is not None:
             await item.stream.version_task

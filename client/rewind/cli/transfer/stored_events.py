@@ -7,6 +7,7 @@ for the buffer, streams are read one by one.
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
 from typing import TypeVar
 
 from rewind.aio.store import AsyncStore
@@ -66,16 +67,16 @@ class StoredEvents:
         return found
 
     async def _read_stream(self, stream: str, versions: Sequence[int]) -> list[Event]:
-        after, limit = versions[0] - 1, versions[-1] - versions[0] + 1
+        async def read(after: int | None) -> list[Event]:
+            reader = self._store.read(stream, after=after, before=versions[-1] + 1, timeout=self._timeout_s)
+            return [event async for event in reader if event.version >= versions[0]]
 
-        async def read() -> list[Event]:
-            reader = self._store.read(stream, after=after, limit=limit, timeout=self._timeout_s)
-            return [event async for event in reader]
-
-        try:
-            return await self._with_retries(read)
-        except EventsDeleted:
-            return []
+        after: int | None = versions[0] - 1
+        while True:
+            try:
+                return await self._with_retries(partial(read, after))
+            except EventsDeleted:
+                after = None
 
     async def _with_retries(self, read: Callable[[], Awaitable[T]]) -> T:
         while True:

@@ -1,0 +1,277 @@
+"""An export without `--until` succeeds beside an application that deletes, and its copy has states that existed."""
+
+import json
+import threading
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from random import Random
+
+import pytest
+from client_lab.copied_contexts import Context
+from long_runs import scaled
+
+from rewind import ALL, EventsDeleted, NewEvent
+from rewind.app import Codec, Commands
+from rewind.cli.transfer import later_end, line_writer, missing_versions, partition_reads
+from rewind.core.order import read as ordered_read
+from rewind.core.reading import reads
+from rewind.formats.lines import FILLER_DATA, export_line
+
+ACCOUNTS = [f"a{number}" for number in range(8)]
+
+
+@dataclass
+class Deposited:
+    cents: int
+    note: str = ""
+
+
+@dataclass
+class CarriedForward:
+    cents: int
+
+
+def add(balance, event):
+    return event.cents + (balance if isinstance(event, Deposited) else 0)
+
+
+def balance_of(store, account, *, partial=True):
+    return Commands(store, Codec(Deposited | CarriedForward), int, add, partial=partial).load(account).state
+
+
+def events_of(store, account):
+    events = (each for each in store.read(account, after=None) if each.data != FILLER_DATA)
+    return [(each.type, json.loads(each.data).get("cents")) for each in events]
+
+
+class Bank:
+    """Accounts that are closed, deleted and reopened. `states` has each one's events and balance at every moment."""
+
+    def __init__(self, store, random):
+        self._store, self._random = store, random
+        self._balances = dict.fromkeys(ACCOUNTS, 0)
+        self.states = {account: [] for account in ACCOUNTS}
+        for account in ACCOUNTS + random.choices(ACCOUNTS, k=40):
+            self._deposit(account)
+        self.change()
+        self.states = {account: states[-1:] for account, states in self.states.items()}
+
+    def change(self):
+        random, account = self._random, self._random.choice(ACCOUNTS)
+        version = self._deposit(account)
+        match random.randrange(6):
+            case 0:
+                self._balances[account] = 0
+                self._store.delete_stream(account)
+            case 1 | 2:  # The books are closed, and some events before the summary may stay.
+                self._append(account, "CarriedForward", {"cents": self._balances[account]})
+                self._store.truncate_stream(account, max(1, version + 1 - random.choice([0, 0, 3])))
+            case 3:
+                self._store.erase_fields(account, random.choice([ALL, [version]]), ["note"])
+            case _:
+                return
+        self._record(account)
+
+    def _deposit(self, account):
+        self._balances[account] += (cents := self._random.randrange(10**9))
+        return self._append(account, "Deposited", {"cents": cents, "note": "secret"})
+
+    def _append(self, account, kind, fields):
+        version = self._store.append(account, NewEvent(kind, json.dumps(fields).encode())).version
+        self._record(account)
+        return version
+
+    def _record(self, account):
+        self.states[account].append((events_of(self._store, account), self._balances[account]))
+
+
+@contextmanager
+def changing(change):
+    """Call `change` before each read that an export sends. Reads are small, so that there are many."""
+    is_changing = threading.Lock()
+
+    def after_a_change(make_request):
+        def request(*arguments, **keywords):
+            if is_changing.acquire(blocking=False):  # The change makes reads of its own.
+                try:
+                    change()
+                finally:
+                    is_changing.release()
+            return make_request(*arguments, **keywords)
+
+        return request
+
+    with pytest.MonkeyPatch.context() as patch:
+        for module in ordered_read, partition_reads, reads:
+            patch.setattr(module, "read_range", after_a_change(module.read_range))
+            patch.setattr(module, "RANGE_EVENTS_MAX", 64 if module is partition_reads else 4)
+        patch.setattr(reads, "read_chunk", after_a_change(reads.read_chunk))
+        patch.setattr(reads, "CHUNK_EVENTS_MAX", 6)
+        yield
+
+
+FORMS = ["", "ordered", "ordered --keep-positions", "--consistency any", "--prefix a", "a1", "a1 --consistency any"]
+FORMS += ["--after 2020-01-01", "--parquet", "ordered --parquet"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(scaled(4)))
+@pytest.mark.parametrize("form", FORMS)
+def test_each_stream_of_a_copy_has_a_state_that_it_had_during_the_export(original, monkeypatch, tmp_path, form, seed):
+    random, words = Random(f"{form} {seed}"), form.removeprefix("ordered").split()
+    original = Context(original.store, original._url, tmp_path, ordered="ordered" in form)
+    monkeypatch.setattr(later_end, "ROUNDS_MAX", [20, 2, 0, 20][seed % 4])
+    monkeypatch.setattr(missing_versions, "RECENT_STREAMS_MAX", [1000, 3][seed % 2])
+    bank, share = Bank(original.store, random), [0.3, 0.6, 0.6, 0.1][seed % 4]
+    folder = [tmp_path / "parquet"] if "--parquet" in form else []
+
+    for _ in range(1 + len(folder) * (seed % 2)):  # A Parquet copy is also continued.
+        bank.states = {account: states[-1:] for account, states in bank.states.items()}
+        with changing(lambda: random.random() < share and bank.change()):
+            lines = original.export(*words, *folder)
+
+    copy, refused = original.copy(*folder, options=["--fill-gaps"]) if folder else original.copy(lines)
+    assert refused == set()
+    for account in ["a1"] if "a1" in form else ACCOUNTS:
+        assert (events_of(copy.store, account), balance_of(copy.store, account)) in bank.states[account]
+        secrets = [{each.id for each in store.read(account, after=None) if b"secret" in each.data}
+                   for store in (original.store, copy.store)]  # fmt: skip
+        assert secrets[0] & {each.id for each in copy.store.read(account, after=None)} <= secrets[1]
+        if any(kind in ("$deleted", "$truncated") for kind, _ in events_of(copy.store, account)[:1]):
+            with pytest.raises(EventsDeleted):
+                balance_of(copy.store, account, partial=False)
+    if "--keep-positions" in form:
+        positions = {each.id: each.position for each in original.store.read_all()}
+        assert all(positions.get(each.id, each.position) == each.position for each in copy.store.read_all())
+    if folder:
+        original.export(*words, *folder)
+        copy, _ = original.copy(*folder, options=["--fill-gaps"])
+        assert [events_of(copy.store, each) for each in ACCOUNTS] == [bank.states[each][-1][0] for each in ACCOUNTS]
+
+
+@pytest.fixture
+def export_beside(original, monkeypatch):
+    """Return a function that exports `s1` and `s2`, and makes a change once the first event of `s1` is written."""
+
+    def export(change, *words):
+        def change_after_the_first(event):
+            if event.position == 1:
+                change()
+            return export_line(event)
+
+        for stream in ["s1", *["s2"] * 10, "s1", "s1"]:  # The events of `s2` are more than the export reads ahead.
+            original.append(stream)
+        with monkeypatch.context() as patch:
+            patch.setattr(reads, "RANGE_EVENTS_MAX", 1)
+            patch.setattr(reads, "CHUNK_EVENTS_MAX", 1)
+            patch.setattr(line_writer, "export_line", change_after_the_first)
+            return original.run("export", *words)
+
+    return export
+
+
+def test_all_streams_go_on_to_the_same_later_end(original, export_beside):
+    def change():
+        original.append("s3")
+        original.store.erase("s2", [1])
+        original.store.truncate_stream("s1", 3)
+
+    result = export_beside(change)
+
+    assert (result.code, "have later events" in result.err) == (0, False)
+    assert original.differences(original.copy(result.out)[0]) == set()
+
+
+def test_after_the_last_round_only_the_streams_that_lack_events_go_on(original, export_beside, monkeypatch):
+    monkeypatch.setattr(later_end, "ROUNDS_MAX", 0)
+
+    result = export_beside(lambda: (original.append("s2"), original.append("s3"), original.store.delete_stream("s1")))
+
+    end = json.loads(result.out.splitlines()[-2])["time"].replace("Z", "+00:00")
+    assert (result.code, f"all other streams end at {end}" in result.err) == (0, True)
+    assert original.differences(original.copy(result.out)[0]) == {"s3"}
+
+
+def test_a_deletion_of_events_that_are_written_already_changes_nothing(original, export_beside):
+    def change():
+        original.append("s3")
+        original.store.truncate_stream("s1", 2)
+
+    result = export_beside(change)
+
+    assert (result.code, result.err, len(result.out.splitlines())) == (0, "", 13)
+
+
+@pytest.mark.parametrize(("kind", "data"), [("$deleted", b"{}"), ("$truncated", b'{"before":5}'), ("$erased", b"{}")])
+def test_an_appended_tombstone_deletes_nothing_in_the_copy(original, export_beside, kind, data):
+    def change():
+        original.store.append("s2", NewEvent(kind, data))
+        original.store.delete_stream("s1")
+
+    result = export_beside(change)
+
+    assert [line["stream"] for line in map(json.loads, result.out.splitlines()) if "deletes" in line] == ["s1"]
+
+
+def test_the_export_of_a_stream_fails_if_its_events_expire_meanwhile(original, export_beside):
+    result = export_beside(lambda: original.expire(0, max_age=timedelta(milliseconds=1)), "s1")
+
+    assert (result.code, "have expired" in result.err) == (1, True)
+
+
+@pytest.mark.parametrize("cut", [3, 12, 13, 14, 15, 16, None])
+def test_an_import_that_deletes_can_be_resumed_and_repeated(original, export_beside, tmp_path, cut):
+    def change():
+        original.store.erase("s2", [2])
+        original.store.erase_fields("s2", ALL, ["name", "$id"])
+        original.store.truncate_stream("s1", 3)
+        original.store.truncate_stream("s2", 2)
+
+    lines = export_beside(change).out.splitlines(keepends=True)
+    copy, _ = original.copy("".join(lines[:cut]))
+    for number, part in enumerate((lines[:5], lines[5:])):
+        (tmp_path / f"part{number}").write_text("".join(part), "utf-8")
+
+    results = [copy.run("import", tmp_path / "part0", tmp_path / "part1") for _ in range(2)]
+
+    assert [(each.code, each.err, int(each.out.split()[0])) for each in results] == [(0, "", len(lines))] * 2
+    assert original.differences(copy) == set()
+    assert "event 1 was deleted" in copy.run("import", tmp_path / "part0").err
+
+
+def test_an_import_deletes_nothing_in_a_stream_that_holds_other_events(original, export_beside, tmp_path):
+    (tmp_path / "lines").write_text(export_beside(lambda: original.store.delete_stream("s1")).out, "utf-8")
+    other = Context(original.store, original._url, tmp_path)
+    other.append("s1")
+
+    result = other.run("import", tmp_path / "lines")
+
+    assert (result.code, "event 1 has another ID" in result.err, len(list(other.store.read("s1")))) == (1, True, 1)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"type": "Paid"},
+        {"deletes": 1},
+        {"data": 7},
+        {"data": {"before": 2}},
+        {"type": "$truncated", "data": {"before": -3}},
+        {"type": "$erased", "data": {"versions": [2, 1]}},
+    ],
+    ids=str,
+)
+def test_a_line_that_asks_for_an_impossible_deletion_is_refused(original, tmp_path, fields):
+    event = {"stream": "s1", "type": "Paid", "data": {}}
+    place = {"version": 3, "timestamp": 1, "position": 3, "partition": 1}
+    lines = event, event, event | place | {"type": "$deleted", "deletes": True} | fields
+    (tmp_path / "lines").write_text("\n".join(map(json.dumps, lines)), "utf-8")
+
+    result = original.run("import", tmp_path / "lines")
+
+    assert (result.code, "line 3" in result.err, len(list(original.store.read("s1")))) == (1, True, 2)
+
+
+def test_only_an_export_with_a_fixed_end_may_be_incomplete(original):
+    assert original.run("export", "--allow-incomplete").code == 2

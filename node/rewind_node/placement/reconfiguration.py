@@ -45,7 +45,7 @@ def end_joint_memberships(state: State, attempts: dict[int, tuple[int, int]]) ->
     only once here.
     """
     for partition, tried in attempts.items():
-        replica = state.touched.get(partition)
+        replica = state.replicas.get(partition)
         if replica is None or not replica.raft.membership.joint:
             continue
         current = replica.raft.term, replica.raft.membership_index

@@ -16,7 +16,7 @@ from rewind.cli.transfer import missing_versions
 from rewind.deletion_status import Deletions
 from rewind.events import marks_imported_gap
 from rewind_node.core import retention
-from rewind_node.maintenance.throttle import BUSY_US
+from rewind_node.maintenance.pacing import BUSY_US
 from rewind_node.testing import MemoryCluster
 
 

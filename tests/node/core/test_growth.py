@@ -24,7 +24,8 @@ from rewind_cluster.protocol.client_messages import AppendBatch, Code
 from rewind_cluster.protocol.group_messages import Park
 from rewind_cluster.records import RecordKind, pack_record
 from rewind_node.core import damaged_replicas, retention
-from rewind_node.maintenance.throttle import BUSY_US, BackgroundThrottle
+from rewind_node.maintenance.pacing import BUSY_US
+from rewind_node.maintenance.throttle import BackgroundThrottle
 from rewind_node.partition import data_leader, repair
 from rewind_node.partition.deletion.compaction import Compaction
 from rewind_node.partition.groups import parked_reasons
@@ -256,7 +257,8 @@ class Damaged:
         for _ in range(60):
             self.append(1)
         cluster.turns(300)
-        self.host = next(host for host in cluster.hosts if (host is cluster.leader(1)) == is_leader)
+        self.host = cluster.leader(1 if is_leader else 2)  # So it has work with each append to partition 2.
+        assert cluster.leader(1) is not cluster.leader(2)
         self.last = self.host.state.replicas[1].raft.log.last_index
         flip(self.host, "log:1", self.last.to_bytes(8))
         turn_took = BackgroundThrottle.turn_took
@@ -285,23 +287,24 @@ class Damaged:
         return self.cluster.now_us - began_us
 
 
-def test_a_repair_does_not_pause_while_clients_are_idle(cluster, named, monkeypatch):
+@pytest.mark.parametrize("has_appends", [False, True])
+def test_a_repair_hardly_pauses_while_clients_are_idle_or_rare(cluster, named, monkeypatch, has_appends):
     damaged = Damaged(cluster, named, monkeypatch)
 
-    took_us = damaged.repair(lambda: cluster.turns(5))
+    took_us = damaged.repair(lambda: (has_appends and damaged.append(2), cluster.turns(50)))
 
     assert damaged.slices >= 120
     assert took_us < 600_000
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("percent", [10, 25])
-def test_a_repair_and_its_rebuild_beside_appends_take_their_share_of_the_time(cluster, named, monkeypatch, percent):
+@pytest.mark.parametrize(("percent", "gap_ms"), [(10, 20), (25, 0)])
+def test_a_repair_takes_its_share_of_a_busy_node_or_a_lowered_share(cluster, named, monkeypatch, percent, gap_ms):
     damaged = Damaged(cluster, named, monkeypatch)
     cluster_map = damaged.host.state.map
     cluster_map.settings = replace(cluster_map.settings, copy_share=percent)
 
-    took_us = damaged.repair(lambda: (damaged.append(2), cluster.turns(20)))
+    took_us = damaged.repair(lambda: (damaged.append(2), cluster.turns(gap_ms)))
 
     assert damaged.slices >= 120
     assert damaged.slices * 4000 / took_us == pytest.approx(percent / 100, rel=0.2)

@@ -159,8 +159,8 @@ def test_a_voter_that_catches_up_from_the_disk_has_few_events_in_flight(small_tu
     assert 1024 <= max(logged) <= 1024 + BATCH
 
 
-@pytest.mark.parametrize("share", [10, 40])
-def test_a_node_with_two_appends_a_second_merges_in_its_share_of_the_time(filled, monkeypatch, share):
+@pytest.mark.parametrize(("share", "each_us"), [(10, SLICE_US * 10), (20, 2000)])
+def test_a_quiet_node_merges_in_its_spare_time_or_in_a_lowered_share(filled, monkeypatch, share, each_us):
     monkeypatch.setattr(index_writer, "SLICE_ROWS", 1000)
     monkeypatch.setattr(applying, "SLICE_ROWS", 2)  # So the replica's own turns merge nothing.
     monkeypatch.setattr(applying, "MERGE_PACE", 0)
@@ -183,7 +183,7 @@ def test_a_node_with_two_appends_a_second_merges_in_its_share_of_the_time(filled
     took_us = serve_until(lambda: len(tree._catalogue.segments[1]) == 1) - began_us
 
     slice_count = MERGED_AT_ONCE * 2000 / 1000
-    assert 0.5 < took_us / (slice_count * SLICE_US * 100 / share) < 1.5
+    assert 0.5 < took_us / (slice_count * each_us) < 1.5
 
 
 def test_a_checkpoint_without_room_does_not_keep_the_loop_busy(filled, monkeypatch):

@@ -8,7 +8,8 @@ import pytest
 from rewind_cluster.control_records import PlacementChange
 from rewind_cluster.names import CONTROL
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.maintenance.throttle import BUSY_US, BackgroundThrottle, DutyCycle
+from rewind_node.maintenance.pacing import BUSY_US
+from rewind_node.maintenance.throttle import BackgroundThrottle
 from rewind_node.placement import replica_lifecycle
 from rewind_node.storage.base.layout import PIECES
 
@@ -48,13 +49,15 @@ class Move:
         replica = self.receiver.state.replicas.get(1)
         return replica.logged_bytes // EVENT_BYTES if replica else 0
 
-    def serve_until(self, condition):
+    def serve_until(self, condition, gap_ms=0):
         """Append a little to both partitions until something holds; return how long that took."""
         began_us = self.cluster.now_us
         while not condition():
             assert self.cluster.now_us - began_us < 20_000_000
             self.append(1)
             self.append(2)
+            end_us = self.cluster.now_us + 1000 * gap_ms
+            self.cluster.until(lambda end_us=end_us: condition() or self.cluster.now_us >= end_us)
         return self.cluster.now_us - began_us
 
 
@@ -78,6 +81,17 @@ def test_a_catch_up_beside_appends_takes_its_share_of_the_time(move, slow, perce
     took_us = move.serve_until(lambda: move.copied >= 50)
 
     assert 30 * SLICE_US / took_us == pytest.approx(percent / 100, rel=0.15)
+
+
+@pytest.mark.parametrize("slow", ["sender", "receiver"])
+@pytest.mark.parametrize(("percent", "each_us"), [(20, 1500), (10, 10 * SLICE_US)])
+def test_a_catch_up_beside_rare_appends_takes_the_spare_time_unless_its_share_is_lowered(move, slow, percent, each_us):
+    move.begin(slow, percent)
+    move.serve_until(lambda: move.copied >= 10)
+
+    took_us = move.serve_until(lambda: move.copied >= 60, gap_ms=50)
+
+    assert 0.6 < took_us / 50 / each_us < 1.4
 
 
 @pytest.mark.parametrize("slow", ["sender", "receiver"])
@@ -138,14 +152,3 @@ def test_a_replica_is_deleted_within_the_share_or_else_a_slice_each_turn(move, m
     slices = EVENTS * EVENT_BYTES / replica_lifecycle.SLICE_BYTES
     each_us = (move.cluster.now_us - began_us) / slices
     assert each_us == pytest.approx(5 * SLICE_US if busy else 1000, rel=0.15)
-
-
-def test_what_a_turn_usually_takes_is_not_charged_to_its_slice():
-    share = DutyCycle(0)
-    share.record_client_work(0)
-    for _ in range(100):
-        share.record_plain_turn(3000)
-
-    share.record_slice_turn(0, 5000, 20)
-
-    assert share.next_us == pytest.approx(10_000, rel=0.01)

@@ -166,6 +166,8 @@ class ClientProtocol:
                 self._state.outbox.send_to_route(route, HelloRequired(self._state.me.id))
             else:
                 client.heard_us = self._state.now_us
+                if type(message) is not ReadLog:  # That is background work itself.
+                    self._state.request_us = client.heard_us
                 handler = self._handlers.get(type(message))
                 if handler is None:
                     raise ProtocolError(f"{type(message).__name__} is never sent to a node")

@@ -125,15 +125,14 @@ def test_a_replica_that_finds_corruption_is_quarantined_and_sends_nothing(cluste
     assert host.state.replicas.get(1) is not replica
 
 
-@pytest.mark.parametrize(("busy", "each_us"), [(True, SLICE_US * 100 // 25), (False, 1000)])
-def test_log_reads_take_the_copy_share_while_clients_are_served(cluster, client, named, monkeypatch, busy, each_us):
+@pytest.mark.parametrize(("share", "each_us"), [(19, SLICE_US * 100 / 19), (20, 1000)])
+def test_log_reads_take_the_spare_time_unless_the_share_is_lowered(cluster, client, named, monkeypatch, share, each_us):
     host, turn_took = cluster.leader(1), BackgroundThrottle.turn_took
     monkeypatch.setattr(BackgroundThrottle, "turn_took", lambda self, _: turn_took(self, SLICE_US * self._sliced))
-    host.state.map.settings = replace(host.state.map.settings, copy_share=25)
+    host.state.map.settings = replace(host.state.map.settings, copy_share=share)
     cluster.turns(1000)
-    if busy:
-        client.append("a", named("one"))
-        cluster.turns(100)
+    client.append("a", named("one"))
+    cluster.turns(100)
     began_us = cluster.now_us
 
     for number in range(20):

@@ -92,14 +92,18 @@ class PostgresqlServers(Servers):
     def start(self, directory: Path) -> None:
         """Initialize the primary, copy the standbys from it, and make commits wait for them."""
         self.start_primary(directory)
-        log = directory / "setup.log"
         for name in STANDBYS:
-            source = f"host={HOST} port={self._ports[0]} user={USER} application_name={name}"
-            if self.is_encrypted:  # libpq would look for a client certificate in root's home, and be refused.
-                source += f" sslcert='{directory / 'none'}'"
-            run([_program("pg_basebackup"), "-R", "-D", str(directory / name), "-d", source], log, OWNER)
+            self.copy_primary(directory, name)
             self.start_server(directory, name)
         asyncio.run(self._prepare())
+
+    def copy_primary(self, directory: Path, name: str) -> None:
+        """Create a standby's data with `pg_basebackup`."""
+        source = f"host={HOST} port={self._ports[0]} user={USER} application_name={name}"
+        if self.is_encrypted:  # libpq would look for a client certificate in root's home, and be refused.
+            source += f" sslcert='{directory / 'none'}'"
+        command = [_program("pg_basebackup"), "-R", "--checkpoint=fast", "-D", str(directory / name), "-d", source]
+        run(command, directory / "setup.log", OWNER)
 
     def start_server(self, directory: Path, name: str) -> None:
         """Start one of `SERVERS`, whose data exists."""

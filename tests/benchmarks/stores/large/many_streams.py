@@ -1,42 +1,55 @@
-"""The store of `operations.py`: one partition with many short streams, written with a node's own classes.
+"""The store of `operations.py`: a shop's orders in many short streams, written with a node's own classes.
 
-Time passes in *ticks*. In each tick a *cohort* of 50 streams begins. Each of them gets 5 to 20 events of 40 bytes, each
-in an append of its own, after the delays in `DELAYS`. So the second event comes some hundred appends after the first,
-and the twentieth about twelve million. Names are random, as UUIDs are. A stream's first event has the tag of a
-customer, who has four streams.
+Time passes in *ticks*. In each tick a *cohort* of 50 streams begins. Each of them gets 5 to 20 JSON events, each in an
+append of its own, after the delays in `DELAYS`. So the second event comes some hundred appends after the first, and the
+twentieth about twelve million. Names are random, as UUIDs are. A stream's first event has the tag of a customer, who
+has four streams.
 
-The index gets eight segments of one size. So a node begins at once with the largest merge that such a store can have.
+Each index gets eight segments of one size. So a node begins at once with the largest merges that such a store can have.
 """
 
+import json
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import closing
+from functools import cache
 from itertools import count, takewhile
 from pathlib import Path
 from typing import NamedTuple
 
+import msgpack
 from msgspec.structs import replace
 
 from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.columns import ID_BYTES, Events, pack_events
 from rewind_cluster.entry import Entry, build_entry
-from rewind_cluster.records import NO_SESSION, RecordBatch, pack_run
-from rewind_cluster.tags import EMPTY_MAP, join_tags
+from rewind_cluster.names import SLOTS, slot
+from rewind_cluster.records import RecordBatch, pack_run, pack_session
+from rewind_cluster.tags import join_tags
 from rewind_node.partition.applied.applying import CHECKPOINT_ROWS, EventIndex
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.index.segment_tree import MERGED_AT_ONCE
 from rewind_node.storage.log.store import Store
-from stores.large.filling import CONTEXT, bootstrap, copy_database
+from stores.large.events import content
+from stores.large.filling import COMMIT_EVENTS, CONTEXT, bootstrap, copy_database
+from stores.rewind_servers import PARTITIONS
 
-PARTITION = 1
 COHORT = 50
 DELAYS = (0, 1, 3, 10, 30, 100, 300, 600, 1000, 1500, 2000, 3000, 4000, 5000, 6000, 8000, 10000, 12000, 15000, 20000)
-DATA = b'{"amount":1234,"email":"ada@example.org"}'
-COMMIT_TICKS = 256
-# The first events are alone in their streams. The benchmark looks for their addresses in the nodes' files.
-ERASED, FORGOTTEN, DAMAGED = MARKED = "erased", "forgotten", "damaged"
-FORGOTTEN_CUSTOMER = "customer:-7"
+CONTENTS = 4001  # So many orders are used in rotation for each version, which is more than a compressor remembers.
+FORGOTTEN, DAMAGED = "forgotten", "damaged"
+FORGOTTEN_CUSTOMER = "customer:forgotten"
+
+
+class Append(NamedTuple):
+    """One event. Its metadata is packed, with any tag."""
+
+    stream: str
+    version: int
+    type: str
+    data: bytes
+    metadata: bytes
 
 
 class Filled(NamedTuple):
@@ -45,6 +58,16 @@ class Filled(NamedTuple):
     ticks: int
     events: int
     version_sum: int
+
+
+def partition_of(stream: str) -> int:
+    """Return a stream's partition."""
+    return 1 + slot(stream) * PARTITIONS // SLOTS
+
+
+# The first events are alone in their streams. The benchmark looks for their addresses in the nodes' files.
+ERASED = [*{partition_of(name): name for name in map("erased-{:02}".format, range(100))}.values()]
+MARKED = [*ERASED, FORGOTTEN, DAMAGED]
 
 
 def address(marked: str) -> str:
@@ -62,78 +85,103 @@ def version_after(ticks: int, cohort: int) -> int:
     return min(5 + cohort * 7 % 16, sum(cohort + delay < ticks for delay in DELAYS))
 
 
-def _appends(tick: int) -> Iterator[tuple[int, int]]:
-    """Yield the cohorts that get an event in a tick, each with that event's version."""
-    for version, delay in enumerate(takewhile(tick.__ge__, DELAYS), 1):
-        if version <= 5 + (tick - delay) * 7 % 16:
-            yield tick - delay, version
+@cache
+def _content(number: int, version: int) -> tuple[str, bytes, bytes]:
+    kind, data, metadata = content(number, version, "orders")
+    return kind, data, msgpack.packb(metadata)
+
+
+def ticks_of(events: int) -> Iterator[list[Append]]:
+    """Yield the appends of each tick, until there are so many."""
+    for tick in count():
+        appends = []
+        for version, delay in enumerate(takewhile(tick.__ge__, DELAYS), 1):
+            cohort = tick - delay
+            for number in range(cohort * COHORT, (cohort + 1) * COHORT) if version <= 5 + cohort * 7 % 16 else ():
+                kind, data, metadata = _content(number % CONTENTS, version)
+                if version == 1:
+                    metadata = join_tags([f"customer:{number // 20000 * 5000 + number % 5000}"], metadata)
+                appends.append(Append(stream_name(number), version, kind, data, metadata))
+        yield appends
+        if (events := events - len(appends)) <= 0:
+            return
 
 
 class _Writer:
-    """The log and the indexes of one replica."""
+    """The log and the indexes of one replica, with `entry_events` appends in each entry."""
 
-    def __init__(self, store: Store) -> None:
-        self._store = store
-        self.index = EventIndex(PARTITION, store, store.known_state(PARTITION).applied)
-        entries = [*map(Entry.decode, store.scan_entries(PARTITION, 1, store.last_index(PARTITION)))]
-        for entry in entries[self.index.applied :]:
-            self.index.apply(entry)
+    def __init__(self, store: Store, partition: int, entry_events: int) -> None:
+        self._store, self._partition, self._entry_events = store, partition, entry_events
+        self._index = EventIndex(partition, store, store.known_state(partition).applied, PARTITIONS)
+        entries = [*map(Entry.decode, store.scan_entries(partition, 1, store.last_index(partition)))]
+        for entry in entries[self._index.applied :]:
+            self._index.apply(entry)
         self._last = entries[-1]
+        self._waiting: list[Append] = []
+        self._log(pack_session(""), 0, position=0, count=0, has_tags=False)
+        self._session = self._last.index
 
-    def append(self, streams: list[str], version: int, data: bytes, tags: Sequence[str]) -> None:
-        """Log and apply one entry with an append to each stream."""
-        last, position, size = self._last, self.index.position(CONTEXT) + 1, len(streams)
-        metadata = [join_tags([tag], EMPTY_MAP) for tag in tags] or None
-        types = ["Placed" if version == 1 else "Changed"] * size
-        events = pack_events(Events(os.urandom(ID_BYTES * size), types, [data] * size, metadata))
-        body = pack_run(RecordBatch(NO_SESSION, position, position, 0, streams, [version] * size, None, None), events)
+    def add(self, append: Append) -> None:
+        """Log and apply an append, once its entry is full."""
+        self._waiting.append(append)
+        if len(self._waiting) == self._entry_events:
+            self._flush()
+
+    def _flush(self) -> None:
+        streams, versions, types, datas, metadatas = map(list, zip(*self._waiting, strict=True))
+        position, self._waiting = self._index.position(CONTEXT) + 1, []
+        events = pack_events(Events(os.urandom(ID_BYTES * len(streams)), types, datas, metadatas))
+        run = RecordBatch(self._session, position, position, 0, streams, versions, None, None)
+        self._log(pack_run(run, events), CONTEXT, position=position, count=len(streams), has_tags=1 in versions)
+
+    def _log(self, body: bytes, context: int, *, position: int, count: int, has_tags: bool) -> None:
+        last = self._last
         timestamp = max(time.time_ns() // 1000 << COUNTER_BITS, last.last_timestamp + 1)
         self._last = build_entry(
-            last.term, last.index + 1, timestamp, last.digest, body, CONTEXT,
-            position=position, count=size, has_tags=bool(tags),
+            last.term, last.index + 1, timestamp, last.digest, body, context,
+            position=position, count=count, has_tags=has_tags,
         )  # fmt: skip
-        self._store.append_entries(PARTITION, [self._last])
-        self.index.apply(self._last)
+        self._store.append_entries(self._partition, [self._last])
+        self._index.apply(self._last)
 
     def checkpoint(self) -> None:
         """Write a segment."""
-        store = self._store
-        self.index.begin_checkpoint()
-        while not self.index.write_checkpoint(CHECKPOINT_ROWS):
+        store, index = self._store, self._index
+        if self._waiting:
+            self._flush()
+        index.begin_checkpoint()
+        while not index.write_checkpoint(CHECKPOINT_ROWS):
             store.engine.commit_without_journal()
-        store.put_replica_state(PARTITION, replace(store.known_state(PARTITION), applied=self.index.checkpointed))
+        state = store.known_state(self._partition)
+        store.put_replica_state(self._partition, replace(state, applied=index.checkpointed))
         store.engine.commit_without_journal()
 
 
 def write_events(store: Store, events: int, entry_events: int) -> Filled:
     """Write at least so many events, with `entry_events` in each entry."""
-    writer, written, version_sum, segments = _Writer(store), 0, 0, 0
+    writers = {number: _Writer(store, number, entry_events) for number in range(1, PARTITIONS + 1)}
     for marked in MARKED:
-        data = b'{"amount":1,"customer":-7,"email":"%b"}' % address(marked).encode()
-        is_forgotten = marked == FORGOTTEN
-        writer.append(
-            [marked], 1, data if is_forgotten else data.replace(b"-7", b"-8"), [FORGOTTEN_CUSTOMER][:is_forgotten]
-        )
-    for tick in count():
-        for cohort, version in _appends(tick):
-            for first in range(cohort * COHORT, (cohort + 1) * COHORT, entry_events):
-                numbers = range(first, first + entry_events)
-                tags = [f"customer:{each // 20000 * 5000 + each % 5000}" for each in numbers] if version == 1 else []
-                writer.append([*map(stream_name, numbers)], version, DATA, tags)
-            written, version_sum = written + COHORT, version_sum + COHORT * version
-        if not tick % COMMIT_TICKS:
-            store.engine.commit_without_journal()
+        data = json.dumps({"customer_id": marked, "shipping_address": {"name": address(marked)}}).encode()
+        metadata = join_tags([f"customer:{marked}"], msgpack.packb({}))
+        writers[partition_of(marked)].add(Append(marked, 1, "OrderPlaced", data, metadata))
+    ticks = written = version_sum = segments = 0
+    for appends in ticks_of(events):
+        for append in appends:
+            writers[partition_of(append.stream)].add(append)
+            written, version_sum = written + 1, version_sum + append.version
+            if not written % COMMIT_EVENTS:
+                store.engine.commit_without_journal()
+        ticks += 1
         if written * MERGED_AT_ONCE >= events * (segments + 1):
-            writer.checkpoint()
             segments += 1
-        if written >= events:
-            return Filled(tick + 1, written, version_sum)
-    raise AssertionError
+            for writer in writers.values():
+                writer.checkpoint()
+    return Filled(ticks, written, version_sum)
 
 
 def fill(directory: Path, port_base: int, events: int, entry_events: int) -> Filled:
     """Create the data directories of three nodes that all have the events."""
-    first, *others = bootstrap(directory, port_base, "", partitions=1)
+    first, *others = bootstrap(directory, port_base, "")
     with closing(LmdbEngine.open(first)) as engine:
         filled = write_events(Store(engine), events, entry_events)
     for other in others:

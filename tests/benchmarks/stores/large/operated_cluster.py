@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 from threading import Event, Thread
 
 import msgspec
@@ -16,23 +17,26 @@ from programs import say
 
 import rewind
 from rewind.bench.fleet import BenchError
-from rewind_node.tools.local.local_cluster import PORTS_PER_NODE, LocalCluster, LocalNode
+from rewind_node.tools.local.local_cluster import LocalCluster, LocalNode
 from stores.large import probed_node
-from stores.large.many_streams import DATA, PARTITION
+from stores.large.events import content
+from stores.large.many_streams import DAMAGED, partition_of
 from stores.large.probed_node import Sample
+from stores.rewind_servers import PARTITIONS
 
 PROGRAM = (sys.executable, "-P", probed_node.__file__)
 WAIT_S_MAX = 6 * 3600
 POLL_S = 0.5
-STEADY_STREAM = "steady"
+PAUSE_S = 0.05
+STEADY_PREFIX = "steady-"
+EVENT = rewind.NewEvent(*content(0, 2, "orders")[:2])
 
 
 class SteadyWriter(Thread):
-    """A thread that appends to one stream, each time after `pause_s`. It ends at the first append that fails."""
+    """A thread that appends to a new stream twenty times a second. It ends at the first append that fails."""
 
     def __init__(self, store: rewind.Store) -> None:
         super().__init__(daemon=True)
-        self.pause_s = 0.05
         self.latencies_s: list[float] = []
         self.error: rewind.RewindError | None = None
         self.stopping = Event()
@@ -40,10 +44,10 @@ class SteadyWriter(Thread):
 
     def run(self) -> None:
         """Append until `stopping` is set."""
-        while not self.stopping.wait(self.pause_s):
+        while not self.stopping.wait(PAUSE_S):
             began_s = time.monotonic()
             try:
-                self._store.append(STEADY_STREAM, rewind.NewEvent("Changed", DATA), expected=len(self.latencies_s))
+                self._store.append(f"{STEADY_PREFIX}{len(self.latencies_s)}", EVENT, expected=rewind.NO_STREAM)
             except rewind.RewindError as error:
                 self.error = error
                 return
@@ -59,7 +63,8 @@ class Cost:
     program_cpu_s: float  # of the commands that it has run, and of this process
     turn_cpu_ms: float
     turn_ms: float
-    append_ms: float  # the steady writer's longest
+    median_append_ms: float  # of the steady writer
+    append_ms: float  # its longest
     memory_bytes: int
     rows: int
     segments: int
@@ -72,24 +77,17 @@ class OperatedCluster(LocalCluster):
     writer: SteadyWriter
 
     def __init__(self, directory: Path, port_base: int) -> None:
-        super().__init__(directory, partitions=1, port_base=port_base, program=PROGRAM)
+        super().__init__(directory, partitions=PARTITIONS, port_base=port_base, program=PROGRAM)
         self.directory = directory
         self.costs: dict[str, Cost] = {}
         self._samples: dict[str, list[Sample]] = {}
         self._read_bytes: dict[str, int] = {}
         self._killed_cpu_s = 0.0
 
-    def add_node(self) -> LocalNode:
-        """Start a node with an empty disk."""
-        name = f"n{int(self.nodes[-1].name[1:]) + 1}"
-        self.nodes.append(LocalNode(name, self.nodes[-1].port + PORTS_PER_NODE, self.directory / name))
-        self.start_node(self.nodes[-1])
-        return self.nodes[-1]
-
     @property
     def leader(self) -> LocalNode:
-        """The leader of the data partition."""
-        return self.node(status_of(self)["partitions"][PARTITION]["leader"])
+        """The leader of the partition that has the stream `DAMAGED`."""
+        return self.node(status_of(self)["partitions"][partition_of(DAMAGED)]["leader"])
 
     @property
     def followers(self) -> list[LocalNode]:
@@ -143,6 +141,7 @@ class OperatedCluster(LocalCluster):
         yield
         seconds, program_cpu_s = time.monotonic() - began_s, self._own_cpu_s() - own_cpu_s
         node_cpu_s = max(cpu_s_of(node) - cpu_s.get(node.pid, 0) for node in self.nodes)
+        latencies_s = self.writer.latencies_s[appends:] or [0]
         time.sleep(2 * probed_node.INTERVAL_S)
         self._check_writer()
         samples = [each for node in self.nodes for each in self.samples(node)[firsts.get(node.name, 0) :]]
@@ -152,7 +151,8 @@ class OperatedCluster(LocalCluster):
             program_cpu_s=program_cpu_s,
             turn_cpu_ms=max(each.turn_cpu_ms for each in samples),
             turn_ms=max(each.turn_ms for each in samples),
-            append_ms=1000 * max(self.writer.latencies_s[appends:], default=0),
+            median_append_ms=1000 * median(latencies_s),
+            append_ms=1000 * max(latencies_s),
             memory_bytes=max(each.memory_bytes for each in samples),
             rows=max(each.rows for each in samples),
             segments=max(each.segments for each in samples),

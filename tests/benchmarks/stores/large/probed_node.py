@@ -22,7 +22,7 @@ SCRUB_S = 0.03
 
 
 class Sample(msgspec.Struct):
-    """A node's state and that of its replica of partition 1, and its longest turn since the last sample."""
+    """A node's state and that of its data replicas, and its longest turn since the last sample."""
 
     time_s: float = 0
     elections: int = 0  # those that it has begun after a pre-vote, which a transfer of leadership skips
@@ -34,7 +34,7 @@ class Sample(msgspec.Struct):
     segments: int = 0
     merging_rows: int = 0
     has_index_work: bool = False
-    compacted: int = 0
+    compacted: dict[int, int] = {}  # by partition
 
 
 class _Probe:
@@ -74,13 +74,14 @@ class _Probe:
         sample.time_s = time.monotonic()
         sample.memory_bytes = 1024 * int(Path("/proc/self/status").read_text().split("RssAnon:")[1].split()[0])
         sample.scrub_ended_s = state.metrics.scrub_ended_s
-        if isinstance(replica := state.replicas.get(1), DataPartition):
+        for replica in (each for each in state.replicas.values() if isinstance(each, DataPartition)):
             tree = replica.index.streams.segments
             segments = [each for of_context in tree._catalogue.segments.values() for each in of_context]
-            sample.rows, sample.segments = sum(each.row_count for each in segments), len(segments)
-            sample.merging_rows = sum(each.row_count for _, merge in tree._merges for each in merge.inputs)
-            sample.has_index_work = tree.needs_merge
-            sample.compacted = replica.compacted
+            sample.rows += sum(each.row_count for each in segments)
+            sample.segments += len(segments)
+            sample.merging_rows += sum(each.row_count for _, merge in tree._merges for each in merge.inputs)
+            sample.has_index_work |= tree.needs_merge
+            sample.compacted[replica.partition] = replica.compacted
         with self._directory.with_suffix(".probe").open("ab") as file:
             file.write(msgspec.json.encode(sample) + b"\n")
 

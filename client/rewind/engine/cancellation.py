@@ -84,7 +84,10 @@ async def in_own_task(coroutine: Coroutine[Any, Any, T]) -> T:
     except asyncio.CancelledError:
         await cancel_all([task])
         raise
-    return task.result()
+    try:
+        return task.result()
+    finally:
+        del task  # avoids a reference cycle through the error's traceback
 
 
 def _ignore_error(future: asyncio.Future[Any]) -> None:

@@ -50,6 +50,22 @@ def test_one_failure_of_a_worker_fails_no_later_call(store, monkeypatch, kind):
     assert counts == {"failed": 1, "done": len(STREAMS)}
 
 
+def test_no_call_gets_a_spoilt_thread_however_many_fail(store):
+    local, was_spoilt = threading.local(), []
+    for stream in STREAMS:
+        append(store, stream, 1)
+
+    def perform(*_):
+        was_spoilt.append(vars(local).setdefault("is_spoilt", False))
+        local.is_spoilt = True
+        raise RefusedError
+
+    with Effects(store, "w", CODEC, perform, after=None, concurrency=1):
+        until(lambda: len(was_spoilt) >= len(STREAMS))
+
+    assert not any(was_spoilt)
+
+
 def test_one_failure_of_a_timer_fails_no_other_timer_of_its_round(store, monkeypatch):
     monkeypatch.setattr(runtimes, "CONCURRENCY", 1)
     session, commands = Session(counts := Counter(), RefusedError()), commands_on(store)

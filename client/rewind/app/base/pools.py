@@ -2,7 +2,7 @@
 
 After a job has failed, no further job begins, and `wait` raises that failure. A job that returns True has caught a
 failure of the application's code. That failure may have left a `threading.local` unusable, such as a session of
-SQLAlchemy, so the job's thread runs no further job.
+SQLAlchemy, so the job's thread runs no further job. `ended_threads` limits what such threads leave open.
 """
 
 import asyncio
@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from rewind.app.base.ended_threads import ANCHOR, Anchor, EndedThreads
 from rewind.engine.cancellation import cancel_all, wait_for_all
 from rewind_cluster.util.interruptible import InterruptibleCondition, join
 
@@ -25,10 +26,15 @@ class Threads:
     """Up to `size` threads, which `run` the jobs. A signal handler may raise anywhere in the calling thread.
 
     A `ThreadPoolExecutor` is not safe against that, and refuses all work once the main thread has ended.
+    A worker that uses one pool after another gives them all the same `ended`.
     """
 
-    def __init__(self, size: int, run: Callable[[Coroutine[Any, Any, object]], object]) -> None:
+    def __init__(
+        self, size: int, run: Callable[[Coroutine[Any, Any, object]], object], ended: EndedThreads | None = None
+    ) -> None:
         self._size, self._run = size, run
+        self._ended = ended or EndedThreads(size + 1)  # With 1 alone, every fourth failure needs a full collection.
+        self._admission = threading.Lock()  # New threads wait here while one of them makes room.
         self._jobs: queue.SimpleQueue[Job | None] = queue.SimpleQueue()  # None ends the threads.
         self._changed = InterruptibleCondition(threading.RLock())
         self._threads: set[threading.Thread] = set()
@@ -48,13 +54,18 @@ class Threads:
         thread.start()
 
     def _serve(self) -> None:
-        must_end = False
+        with self._admission:
+            self._ended.make_room(lambda: self._running)
+        must_end, anchor = False, None
         while not must_end and (job := self._next_job()):
+            anchor = anchor or Anchor()
             try:  # One job's context variables must not reach the next job.
-                must_end = contextvars.Context().run(self._run, job()) is True
+                must_end = contextvars.Context().run(self._run_job, job, anchor) is True
             except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
                 self._error = self._error or error
             del job  # An idle thread must not keep an event.
+            if must_end:
+                self._ended.add_current(anchor)
             with self._changed:
                 self._pending -= 1
                 self._running -= 1
@@ -62,6 +73,10 @@ class Threads:
                     self._replace_thread()
                 if self._pending <= self._awaited or self._error or self._is_closed:
                     self._changed.notify_all()
+
+    def _run_job(self, job: Job, anchor: Anchor) -> object:
+        ANCHOR.set(anchor)
+        return self._run(job())
 
     def _replace_thread(self) -> None:
         """Remove the current thread, and start another if a job needs one. Call it with the lock held."""

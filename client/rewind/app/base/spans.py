@@ -28,4 +28,7 @@ async def in_span(runtime: Runtime, cause: Event | None, work: Awaitable[T]) -> 
             failure = error
         names = {"__module__": type(failure).__module__, "__qualname__": type(failure).__qualname__}
         raise type(type(failure).__name__, (_StandInError,), names)().with_traceback(failure.__traceback__) from None
-    raise failure
+    try:
+        raise failure
+    finally:
+        del failure  # avoids a reference cycle through the error's traceback

@@ -31,7 +31,10 @@ class TimeLimits:
             raise DeadlineExceeded(f"{whom} was not asked, because {OVERDUE_MAX} earlier calls still wait")
         result = await _in_task(work, timeout_s) if self._is_asyncio else _in_thread(work, timeout_s)
         if result.done():
-            return result.result()
+            try:
+                return result.result()
+            finally:
+                del result  # avoids a reference cycle, which would keep what the error's frames have open
         self._overdue.add(result)
         result.add_done_callback(self._overdue.discard)
         raise DeadlineExceeded(f"{whom} has not answered in time")
@@ -40,14 +43,16 @@ class TimeLimits:
 def _in_thread(work: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> Future[T]:
     result: InterruptibleFuture[T] = InterruptibleFuture()
 
-    def run() -> None:
+    def run(futures: list[Future[T]]) -> None:
         try:
-            result.set_result(run_in_own_thread(work()))
+            futures[0].set_result(run_in_own_thread(work()))
         except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
-            result.set_exception(error)
+            futures.pop().set_exception(error)  # The error's traceback has this frame, which must not keep the future.
 
     # An executor's threads would keep the process from exiting.
-    threading.Thread(target=contextvars.copy_context().run, args=[run], name="rewind-app", daemon=True).start()
+    threading.Thread(
+        target=contextvars.copy_context().run, args=[run, [result]], name="rewind-app", daemon=True
+    ).start()
     result.completes_within(timeout_s)
     return result
 

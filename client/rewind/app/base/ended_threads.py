@@ -1,0 +1,92 @@
+"""Ended threads: the limit on what the threads of failed calls leave open.
+
+Such a thread may leave a connection in a `threading.local`, and its successor opens another. The old connection stays
+open while the call's error is referenced, and until a garbage collection if it or the error is in a reference cycle.
+So a pool lets no new thread work while more than `size` ended threads await a collection, and collects itself.
+
+A thread's *anchor* shows when that collection has happened. The anchor is a cycle that is older than all objects of the
+thread's calls, and the frames of their errors refer to it. So a collection that frees it frees those objects too.
+
+What survives a full collection is frozen or still referenced, and no longer counts. So beside the pool's own threads,
+`size` ended ones may hold connections, and one for each error that somebody keeps. See `kept_errors` for a worker's.
+"""
+
+import gc
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
+
+from rewind.engine.clock import now_us
+
+POLL_S = 0.002  # the delay in noticing that a wait is over
+# A full collection stops all threads. The next waits this many times as long, so they take a third of the time at most.
+COLLECTION_SPACING = 2
+
+
+class Anchor:
+    """The stand-in for all objects that one thread's calls have made."""
+
+    cycle: "Anchor | None" = None
+
+
+# A job that catches the application's errors must hold this in a local variable, so that their tracebacks refer to it.
+ANCHOR: ContextVar[Anchor | None] = ContextVar("rewind_anchor", default=None)
+
+
+class EndedThreads:
+    """The threads that failed calls of one worker have ended, until their objects are collected."""
+
+    _took_us = _due_us = 0  # the length of this process's last full collection, and the earliest time of the next
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._ending: deque[tuple[threading.Thread, Anchor]] = deque()  # They may still have their `threading.local`s.
+        self._anchors: list[weakref.ref[Anchor]] = []
+
+    def add_current(self, anchor: Anchor) -> None:
+        """Count the current thread, which is about to end."""
+        anchor.cycle = anchor
+        self._ending.append((threading.current_thread(), anchor))
+
+    def make_room(self, has_calls: Callable[[], object]) -> None:
+        """Return when at most `size` ended threads await a collection. `has_calls`: whether any call is running."""
+        if not self._is_over_limit():
+            return
+        # Collections of young objects are quick with any heap. But they make those of running calls older, so these
+        # calls get as long to end as a full collection would take.
+        end_us = now_us() + self._took_us
+        while has_calls() and now_us() < end_us:
+            time.sleep(POLL_S)
+        for generation in 0, 1:
+            if self._is_over_limit():
+                gc.collect(generation)
+        while self._is_over_limit():
+            if now_us() < self._due_us:
+                time.sleep(POLL_S)
+            else:
+                self._collect_all()
+
+    def _is_over_limit(self) -> bool:
+        with suppress(IndexError):
+            while True:
+                thread, anchor = self._ending.popleft()
+                thread.join()
+                self._anchors.append(weakref.ref(anchor))
+        self._anchors = [each for each in self._anchors if each()]
+        return len(self._anchors) > self._size
+
+    def _collect_all(self) -> None:
+        began_us, probe = now_us(), Anchor()
+        probe.cycle, is_left = probe, weakref.ref(probe)
+        del probe
+        gc.collect()
+        if is_left():  # Python has skipped the collection, because another thread is in one.
+            time.sleep(POLL_S)
+            return
+        self._anchors = []
+        EndedThreads._took_us = now_us() - began_us
+        EndedThreads._due_us = now_us() + COLLECTION_SPACING * self._took_us

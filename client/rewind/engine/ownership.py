@@ -10,6 +10,7 @@ compares `os.getpid()` with the ID of that process, and raises `fork_error` if t
 be wrong under servers that fork in C, such as uWSGI, because Python's at-fork hooks do not run there.
 """
 
+import threading
 import warnings
 import weakref
 from abc import ABC, abstractmethod
@@ -83,6 +84,16 @@ class Ownership(Generic[E]):
 def fork_error(owner: int) -> Closed:
     """Return the error for using a store after a fork. `owner`: the ID of the process that connected it."""
     return Closed(f"this store belongs to process {owner}, which forked this one; connect again after a fork")
+
+
+def rest_if_copied(owner: int) -> None:
+    """Never return if this thread began in the process `owner`, and another thread has forked this process from it.
+
+    Under gevent a thread is a greenlet, which a fork copies. The copy must not go on with its parent's work. Nor may it
+    end, because it would close its parent's connections, and `threading` would print a `KeyError`.
+    """
+    if owner != getpid() and threading.current_thread() is not threading.main_thread():
+        threading.Event().wait()
 
 
 def _close_unclosed(engine: OwnedEngine, name: str) -> None:

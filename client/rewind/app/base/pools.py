@@ -11,10 +11,12 @@ import queue
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
+from os import getpid
 from typing import Any
 
 from rewind.app.base.ended_threads import ANCHOR, Anchor, EndedThreads
 from rewind.engine.cancellation import cancel_all, wait_for_all
+from rewind.engine.ownership import rest_if_copied
 from rewind_cluster.util.interruptible import InterruptibleCondition, join
 
 Job = Callable[[], Coroutine[Any, Any, object]]
@@ -32,7 +34,7 @@ class Threads:
     def __init__(
         self, size: int, run: Callable[[Coroutine[Any, Any, object]], object], ended: EndedThreads | None = None
     ) -> None:
-        self._size, self._run = size, run
+        self._size, self._run, self._pid = size, run, getpid()
         self._ended = ended or EndedThreads(size + 1)  # With 1 alone, every fourth failure needs a full collection.
         self._admission = threading.Lock()  # New threads wait here while one of them makes room.
         self._jobs: queue.SimpleQueue[Job | None] = queue.SimpleQueue()  # None ends the threads.
@@ -96,6 +98,7 @@ class Threads:
                 job = self._jobs.get(timeout=IDLE_S)
             except queue.Empty:
                 job = None
+            rest_if_copied(self._pid)
             with self._changed:
                 if self._is_closed or self._error:
                     self._jobs.put(None)  # for the next thread

@@ -50,16 +50,24 @@ Chosen = Iterable[ParkedEvent | Event | tuple[int, int]]  # a pair is a partitio
 PARKED_PAGE = 100  # this many parked events are read at once, usually a few megabytes
 CLAIM_CONFLICTS = frozenset({Code.HELD})  # retried, because the refusal only means that a claim was in progress
 ANY_STREAM = "$reset"  # A node lists the unsettled ranges only for a stream. They differ only by that stream's backlog.
+EXPIRED_WARNING = (
+    "some events after that place are beyond the context's retention, and are not delivered. Members stop at an "
+    "unsettled event that has expired, unless they have skip_expired"
+)
 
 logger = logging.getLogger("rewind.client")
 
 
 class ResetResult(NamedTuple):
-    """Whether a reset has created its group, how many unsettled events it has skipped, and the partitions left out."""
+    """Whether a reset has created its group, how many unsettled events it has skipped, and the partitions left out.
+
+    `has_expired`: whether events after the requested place are beyond the context's retention.
+    """
 
     is_new: bool
     skipped: int
     unstarted: list[int]
+    has_expired: bool
 
 
 def list_groups(origin: Origin, partition: int, group: str | None, timeout_us: int) -> Request:
@@ -206,16 +214,19 @@ class GroupAdmin:
         }
 
     def reset(self, name: str, after: After | Now, *, skip: bool = True) -> Steps[bool]:
-        """Do what `move` does, warn of skipped events, and return whether the group was created."""
+        """Do what `move` does, warn of skipped and expired events, and return whether the group was created."""
         result = yield from self.move(name, after, skip=skip)
         if result.skipped:
             logger.warning("the reset of group %r has skipped %d unsettled events", name, result.skipped)
+        if result.has_expired:
+            logger.warning("the reset of group %r: %s", name, EXPIRED_WARNING)
         return result.is_new
 
     def move(self, name: str, after: After | Now, *, skip: bool) -> Steps[ResetResult]:
         """Move a group's checkpoint in all partitions. With `skip`, create the group if there is none.
 
         Without `skip`, no checkpoint moves forward. Members can only advance one, so they may run meanwhile.
+        No checkpoint moves back to expired events, at which members would stop although they have settled them.
         """
         checked, skip = arguments.check_group(name), arguments.check_flag("skip", skip)
         old = self._calls.old_tokens(self._left_us / 1e6)
@@ -224,15 +235,22 @@ class GroupAdmin:
         targets = dict(start_position.positions())
         listings = yield {each: _list_unsettled(self._origin, each, checked, self._left_us) for each in targets}
         is_new = not any(listing.groups or listing.members for listing in listings.values())
+        if is_new and not skip:
+            raise _no_group(checked)
+        has_expired = False
+        if after is not None:  # None already stands for the oldest event that is left.
+            oldest = yield {each: seek_oldest(self._origin, each, FRESH, self._left_us) for each in targets}
+            has_expired = any(at < oldest[each].after for each, at in targets.items())
+            for each, listing in listings.items():
+                for row in listing.groups:
+                    targets[each] = max(targets[each], min(oldest[each].after, row.checkpoint))
         if not skip:
-            if is_new:
-                raise _no_group(checked)
             targets = {each: min(at, row.checkpoint) for each, at in targets.items() for row in listings[each].groups}
         yield {
             each: reset_group(self._origin, each, checked, self._left_us, checkpoint=at) for each, at in targets.items()
         }
         skipped = 0 if is_new else sum(_count_skipped(listings[each], at) for each, at in targets.items())
-        return ResetResult(is_new, skipped, sorted(listings.keys() - targets.keys()))
+        return ResetResult(is_new, skipped, sorted(listings.keys() - targets.keys()), has_expired)
 
     def delete(self, name: str) -> Steps[None]:
         """Delete a group that has no members."""

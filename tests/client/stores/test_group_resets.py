@@ -113,6 +113,67 @@ def test_a_reset_without_skipping_refuses_a_mistyped_name(store):
     assert store.groups() == []
 
 
+@pytest.fixture
+def first_time(store):
+    """Return the time of the first of ten events of a stream."""
+    first, *_ = [store.append("s", NewEvent("T", b"")) for _ in range(10)]
+    return first.time
+
+
+def keep_three(store):
+    store.set_retention("default", max_events=3)
+    until(lambda: next(iter(store.read("s", after=None))).version == 8)
+
+
+@pytest.mark.parametrize("flags", [[], ["--no-skip"]])
+def test_a_reset_goes_back_no_further_than_the_retention_and_says_so(store, fresh_memory, capsys, first_time, flags):
+    store.reset_group("g", NOW)
+    keep_three(store)
+
+    program.run(["--servers", fresh_memory.url, "group", "reset", "g", "--to", first_time.isoformat(), *flags])
+
+    assert "beyond the context's retention" in capsys.readouterr().err
+    assert (store.group_status("g").lag, delivered(store)) == (3, {"s"})
+
+
+def test_a_reset_does_not_hide_unsettled_events_that_have_expired(store, first_time, caplog):
+    store.reset_group("g", first_time)
+    keep_three(store)
+
+    store.reset_group("g", first_time, skip=False)
+
+    assert "unless they have skip_expired" in caplog.text
+    with pytest.raises(rewind.EventsDeleted):
+        delivered(store)
+    with store.group("g", skip_expired=True) as group:
+        assert next(group).event.version == 8
+
+
+@pytest.mark.usefixtures("appended")
+def test_the_command_does_not_claim_that_all_skipped_events_were_wanted(fresh_memory, capsys):
+    program.run(["--servers", fresh_memory.url, "group", "reset", "g", "--to", "now"])
+
+    assert "a prefix or types" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("has_grown", [False, True])
+def test_a_deletion_that_a_restore_has_put_off_takes_no_event_from_a_group_and_no_new_one(
+    store, fresh_memory, has_grown
+):
+    def delete(*words):
+        return program.run(["--servers", fresh_memory.url, *words, "s", "--yes"])
+
+    version = store.append("s", NewEvent("T", b"")).version
+    store.reset_group("g", None)
+    assert delete("--timeout", "0.2", "delete")
+
+    if has_grown:
+        store.append("s", NewEvent("T", b""))
+    assert delivered(store) == {"s"}
+
+    assert bool(delete("delete", "--expected", str(version))) == has_grown == bool(list(store.streams()))
+
+
 @pytest.mark.usefixtures("appended")
 def test_with_asyncio_a_reset_can_skip_nothing_too(store, fresh_memory):
     async def reset():

@@ -35,6 +35,18 @@ def test_libsodium_is_told_that_there_is_no_avx512_only_where_that_is_slow(progr
     assert is_libsodium_answered_by_rewind(program) == (NATIVE is not None and has_early_avx512())
 
 
+def test_libsodium_is_told_so_on_any_processor_that_counts_as_slow(native):
+    program = f"""
+import importlib.util, sys
+spec = importlib.util.spec_from_file_location({native.__name__!r}, {native.__file__!r})
+spec.loader.exec_module(module := importlib.util.module_from_spec(spec))
+module.is_slowed_by_avx512, sys.modules[spec.name] = lambda: True, module
+import rewind
+"""
+
+    assert is_libsodium_answered_by_rewind(program)
+
+
 def test_a_libsodium_that_was_loaded_first_stays_as_it_is():
     assert not is_libsodium_answered_by_rewind("import zmq, rewind; zmq.curve_keypair()")
 

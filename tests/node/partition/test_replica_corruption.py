@@ -27,6 +27,7 @@ from rewind_node.partition import repair
 from rewind_node.partition.repair import Repair, RepairPhase
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.store import ReplicaState, Store
+from rewind_node.storage.log.stored_terms import StoredTerms
 
 
 def restart_all(cluster, client):
@@ -108,6 +109,42 @@ def test_a_replica_of_partition_0_under_repair_keeps_term_and_vote(cluster):
     assert (during.replica, during.term, during.vote) == (before.replica, before.term, before.vote)
     assert (then.replica, then.term, then.vote) == (before.replica, before.term, before.vote)
     assert victim.state.control.raft.membership.voters == leader.state.control.raft.membership.voters
+
+
+def test_after_a_repair_of_partition_0_a_node_answers_a_leader_that_its_first_map_lacks(cluster):
+    victim, late = next(host for host in cluster.hosts if host is not cluster.leader(0)), cluster.add_host("n4")
+    late.start()
+    cluster.add_host("n5").start()
+    cluster.until(lambda: len(cluster.leader(0).state.control.raft.membership.voters) == 5)
+    cluster.turns(300)
+    victim.crash()
+    # The victim's log lacks the new leader's entries, so it learns nothing until the leader has got its refusal.
+    cluster.until(lambda: cluster.leader(0).state.control.transfer(late.state.control.raft.replica))
+    cluster.until(lambda: cluster.leader(0) is late)
+    cluster.turns(300)
+    flip(victim, "log:0", (2).to_bytes(8))
+
+    victim.start()
+    cluster.until(lambda: 0 in victim.state.repairs)
+    cluster.until(lambda: victim.state.control is not None)
+
+    cluster.until(lambda: late.node_id in victim.state.map.nodes)
+    assert cluster.leader(0) is late
+
+
+def test_a_repair_writes_its_terms_once_however_many_slices_it_drops(cluster, restarted, monkeypatch):
+    _, partition = restarted
+    victim, written = next(host for host in cluster.hosts if host is not cluster.leader(partition)), []
+    monkeypatch.setattr(repair, "DROP_ROWS", 1)
+    monkeypatch.setattr(repair, "StoredTerms", lambda *arguments: written.append(1) or StoredTerms(*arguments))
+    treated, slices = Repair(victim.state.store, partition, "a test"), 0
+    treated.skip_verification()
+
+    while treated.has_work:
+        treated.work()
+        slices += 1
+
+    assert (treated.phase, slices > 1, written) == (RepairPhase.DONE, True, [1])
 
 
 def test_a_vote_corrupted_during_a_repair_is_kept_as_it_was_read(cluster, monkeypatch):

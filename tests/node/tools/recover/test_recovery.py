@@ -3,6 +3,7 @@
 import copy
 
 import pytest
+from node_cores.reverts import copied, put_back, start_and_elect
 from node_storage.corruption import flip
 from raw_protocol.appends import AppendPart, AppendRequest
 
@@ -496,6 +497,30 @@ def test_seeds_wait_if_a_longer_history_has_other_entries_in_the_same_term(make_
     site.append("order", "after", "the", "rollback")
     site.stop()
     site.restore(site.cluster.add_host("n2"), backup)
+    site.recover(snapshot_time=1 << 60)
+
+    site.start()
+
+    assert "have applied different entries in partition 1" in site.reasons_to_wait(n1)
+
+
+def test_seeds_wait_if_most_were_reverted_and_have_taken_other_events_in_the_same_term(make_site):
+    site = make_site(3, partitions=1)
+    n1, n2, n3 = site.hosts
+    site.stop()
+    snapshots = {host: copied(host.engine) for host in (n2, n3)}
+    start_and_elect(site.cluster, n2, n3)
+    n1.start()
+    site.append("order", "lost in the rollback")
+    site.cluster.until(lambda: n1.state.replicas[1].applied == n2.state.replicas[1].applied)
+    term = n1.state.replicas[1].raft.log.last_term
+    site.stop()
+    for host, snapshot in snapshots.items():
+        put_back(host, snapshot)
+    start_and_elect(site.cluster, n2, n3)
+    site.append("order", "after", "the", "rollback")
+    assert n2.state.replicas[1].raft.log.last_term == term
+    site.stop()
     site.recover(snapshot_time=1 << 60)
 
     site.start()

@@ -338,7 +338,7 @@ def test_full_collections_of_all_workers_take_a_third_of_the_time(monkeypatch):
         if generation == 2:
             clock.began.append(clock.us)
             clock.us += 1_000_000
-            gc.collect()
+        gc.collect(generation)
 
     def sleep(seconds):
         clock.us += int(seconds * 1e6)
@@ -349,19 +349,35 @@ def test_full_collections_of_all_workers_take_a_third_of_the_time(monkeypatch):
 
     for _ in range(3):
         end_threads(ended := EndedThreads(1), 2)
+        gc.collect(1)  # The anchors become old.
         ended.make_room(bool)
 
     assert clock.began == [0, 3_000_000, 6_000_000]
 
 
-def test_a_collection_that_python_skips_makes_no_room(monkeypatch):
-    results = [gc.collect, int, int, int]  # in reverse order, and the first two are for the young objects
-    monkeypatch.setattr(ended_threads, "gc", SimpleNamespace(collect=lambda *_: results.pop()()))
-    end_threads(ended := EndedThreads(1), 2)
+@pytest.mark.parametrize("has_freed_the_anchors", [False, True])
+def test_there_is_no_room_while_the_collection_of_another_thread_closes_connections(monkeypatch, has_freed_the_anchors):
+    is_closing, may_close, ended, anchor = threading.Event(), threading.Event(), EndedThreads(1), Anchor()
+
+    class Slow(Anchor):
+        def __del__(self):
+            is_closing.set()
+            may_close.wait()
+
+    anchor.cycle = anchor
+    ended._anchors = [weakref.ref(anchor)] * 2
+    anchor = None if has_freed_the_anchors else anchor
+    slow = Slow()
+    slow.cycle, slow = slow, None
+    (collector := threading.Thread(target=gc.collect)).start()
+    is_closing.wait()
+    monkeypatch.setattr(ended_threads, "time", SimpleNamespace(sleep=lambda _: (may_close.set(), collector.join())))
 
     ended.make_room(bool)
 
-    assert not results
+    has_waited = may_close.is_set()
+    may_close.set()
+    assert has_waited
 
 
 @pytest.mark.slow

@@ -23,6 +23,7 @@ from contextvars import ContextVar
 from rewind.engine.clock import now_us
 
 POLL_S = 0.002  # the delay in noticing that a wait is over
+ATTEMPTS_MAX = 1000  # for one collection, because a finalizer in another thread's collection may hang
 # A full collection stops all threads. The next waits this many times as long, so they take a third of the time at most.
 COLLECTION_SPACING = 2
 
@@ -63,7 +64,7 @@ class EndedThreads:
             time.sleep(POLL_S)
         for generation in 0, 1:
             if self._is_over_limit():
-                gc.collect(generation)
+                _collect(generation)
         while self._is_over_limit():
             if now_us() < self._due_us:
                 time.sleep(POLL_S)
@@ -76,17 +77,26 @@ class EndedThreads:
                 thread, anchor = self._ending.popleft()
                 thread.join()
                 self._anchors.append(weakref.ref(anchor))
-        self._anchors = [each for each in self._anchors if each()]
-        return len(self._anchors) > self._size
+        left = [each for each in self._anchors if each()]
+        if len(left) < len(self._anchors):
+            _collect(0)  # Another thread's collection may have freed the anchors, but not yet closed the connections.
+        self._anchors = left
+        return len(left) > self._size
 
     def _collect_all(self) -> None:
+        EndedThreads._took_us = _collect(2)
+        EndedThreads._due_us = now_us() + COLLECTION_SPACING * self._took_us
+        self._anchors = []
+
+
+def _collect(generation: int) -> int:
+    """Collect garbage, and return how long that took. Python skips a collection while another thread is in one."""
+    for _ in range(ATTEMPTS_MAX):
         began_us, probe = now_us(), Anchor()
         probe.cycle, is_left = probe, weakref.ref(probe)
         del probe
-        gc.collect()
-        if is_left():  # Python has skipped the collection, because another thread is in one.
-            time.sleep(POLL_S)
-            return
-        self._anchors = []
-        EndedThreads._took_us = now_us() - began_us
-        EndedThreads._due_us = now_us() + COLLECTION_SPACING * self._took_us
+        gc.collect(generation)
+        if not is_left():
+            return now_us() - began_us
+        time.sleep(POLL_S)
+    return 0

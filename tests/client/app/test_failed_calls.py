@@ -8,6 +8,7 @@ import weakref
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import psycopg
 import pytest
@@ -24,7 +25,6 @@ from rewind.app import (
     Memory,
     Pause,
     Projection,
-    ProjectionFailed,
     Reactor,
     Timer,
     Timers,
@@ -206,14 +206,15 @@ def test_a_failing_projection_keeps_no_connections(store, tmp_path, monkeypatch)
     assert database.peak <= 2
 
 
-def test_an_ended_projection_keeps_only_the_last_caller_that_got_its_error(store):
+def test_an_ended_projection_keeps_only_the_last_caller_that_got_its_error(store, monkeypatch):
     token, database = append(store, "s", 1).token, Database()
-    view = Projection(store, "view", CODEC, Memory(list), lambda *_: in_frame(None))
-    with pytest.raises(ProjectionFailed):
+    view = Projection(store, "view", CODEC, Memory(list), print)
+    monkeypatch.setattr(store, "subscribe", Mock(side_effect=rewind.AccessDenied("revoked")))
+    with pytest.raises(rewind.AccessDenied):
         view.run()
 
     def request(_connection):
-        with suppress(ProjectionFailed):
+        with suppress(rewind.AccessDenied):
             view.wait_for(token)
 
     for _ in range(5):

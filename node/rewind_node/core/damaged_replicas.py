@@ -2,7 +2,7 @@
 
 A `Repair` checks a replica's log, and names the first index that it needs from other nodes (`wanted`). This module
 fetches those entries, and loads the replica again when the repair is done. The replica then *rebuilds* its indexes by
-applying its log. The throttle paces both like a copy: at full speed on an idle node, within `copy-share` on a busy one.
+applying its log. The throttle paces both like a copy.
 
 An unrepairable replica of partition 0 no longer updates the map, but the node's other replicas keep serving and need to
 know the contexts. So the node fetches partition 0's log from its leader and applies it to the map only. An

@@ -9,7 +9,7 @@ entries if the count proves wrong. The row of context 0 has the checkpoint's ind
 range of the uncounted entries.
 
 The count proves wrong if a row is missing, a count would become negative, or a crash has interrupted a repair that
-fetched compacted entries. Counting runs within `copy-share`. Until it ends, a size is too low and shown as incomplete.
+fetched compacted entries. Counting is throttled. Until it ends, a size is too low and shown as incomplete.
 """
 
 from collections import defaultdict

@@ -1,4 +1,4 @@
-"""Sets a version in all files that state it, and builds all packages into `dist/VERSION`. It publishes nothing."""
+"""Sets a version, records the public names, and builds all packages into `dist/VERSION`. It publishes nothing."""
 
 import argparse
 import os
@@ -17,6 +17,7 @@ VERSION = r"(?:0|[1-9]\d*)\.(?:0|[1-9]\d*)\.(?:0|[1-9]\d*)"
 # What precedes the version in each file. The plain manifests are rendered from the chart.
 PLACES = {
     "pyproject.toml": r'^version = "',
+    "client/rewind/__init__.py": r'^__version__: str = "',
     "client/typescript/package.json": r'^  "version": "',
     "deploy/helm/rewind/Chart.yaml": r"^(?:version|appVersion): ",
     "docs/operate/kubernetes.md": r"--set image\.tag=",
@@ -82,6 +83,7 @@ def _run(*command: str | Path, cwd: Path = ROOT, **variables: str) -> None:
 def release(version: str) -> None:
     """Set the version and build. The folder appears only when all packages are built."""
     pythons = interpreters(ROOT)
+    _run(sys.executable, "deploy/public_names.py")
     for file, text in with_version(ROOT, version, datetime.now(UTC).date().isoformat()).items():
         file.write_text(text, encoding="utf-8")
     _run(sys.executable, "deploy/helm/render.py")

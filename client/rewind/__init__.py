@@ -13,6 +13,9 @@ from rewind.aio import (
     AsyncSubscription,
     connect_async,
 )
+from rewind.aio.group import Verdict
+from rewind.aio.store import Connecting
+from rewind.arguments import Consistency
 from rewind.blocking import (
     ContextReader,
     Delivery,
@@ -22,7 +25,9 @@ from rewind.blocking import (
     Subscription,
     connect,
 )
-from rewind.core.feed import NOW
+from rewind.calls.calls import After, EventsArgument, PartArgument
+from rewind.calls.group_admin import Chosen
+from rewind.core.feed import NOW, Now
 from rewind.deletion_status import Deletions, WaitingPartition
 from rewind.errors import (
     AccessDenied,
@@ -47,11 +52,14 @@ from rewind.errors import (
     Unavailable,
     WrongExpectedVersion,
 )
-from rewind.events import ALL, ANY, NO_STREAM, AppendResult, Context, ErasedFields, Event, NewEvent
+from rewind.events import ALL, ANY, NO_STREAM, All, AppendResult, Context, ErasedFields, Event, NewEvent
 from rewind.group_status import GroupMember, GroupPartition, GroupStatus, ParkedEvent
-from rewind.queries import Condition, Match
+from rewind.queries import Condition, Match, Query
 from rewind.tokens import has_reached
+from rewind.tracing import Trace, Tracing
 from rewind_cluster.status import Status
+
+__version__: str = "0.12.0"
 
 __all__ = [
     "ALL",
@@ -59,6 +67,8 @@ __all__ = [
     "NOW",
     "NO_STREAM",
     "AccessDenied",
+    "After",
+    "All",
     "AppendResult",
     "AsyncContextReader",
     "AsyncDelivery",
@@ -66,9 +76,12 @@ __all__ = [
     "AsyncGroup",
     "AsyncStore",
     "AsyncSubscription",
+    "Chosen",
     "Closed",
     "Condition",
     "ConditionFailed",
+    "Connecting",
+    "Consistency",
     "Context",
     "ContextNotFound",
     "ContextReader",
@@ -80,6 +93,7 @@ __all__ = [
     "ErasedFields",
     "Event",
     "EventReader",
+    "EventsArgument",
     "EventsDeleted",
     "EventsLost",
     "Group",
@@ -90,10 +104,13 @@ __all__ = [
     "InvalidArgument",
     "Match",
     "NewEvent",
+    "Now",
     "OutcomeUnknown",
     "Overloaded",
     "ParkedEvent",
+    "PartArgument",
     "ProtocolError",
+    "Query",
     "RewindError",
     "StaleCheckpoint",
     "StaleMark",
@@ -102,9 +119,13 @@ __all__ = [
     "Store",
     "Subscription",
     "TooLarge",
+    "Trace",
+    "Tracing",
     "Unavailable",
+    "Verdict",
     "WaitingPartition",
     "WrongExpectedVersion",
+    "__version__",
     "connect",
     "connect_async",
     "has_reached",

@@ -115,6 +115,7 @@ nav:
       - reference/api.md
       - reference/http-api.md
       - reference/guarantees.md
+      - reference/compatibility.md
       - reference/command-line.md
       - reference/all-commands.md
       - reference/import-export.md

@@ -5,14 +5,13 @@ import inspect
 import subprocess
 import sys
 from pathlib import Path
-from pkgutil import resolve_name
+from types import GenericAlias
 from typing import Any
 
 import pytest
 
 import rewind
 
-RELEASED = Path(__file__).with_name("released_names.txt").read_text().splitlines()  # what programs were written against
 WHOLE_API = Path(__file__).parents[1] / "typing" / "whole_api.py"
 OF_THE_SHELLS = {"open_context", "packed_id", "packed_metadata"}  # not for users
 OTHERS = ("lmdb", "opentelemetry", "prometheus_client", "rewind_node", "starlette", "structlog", "uvicorn")
@@ -24,27 +23,11 @@ def public_members(value: type) -> dict[str, Any]:
 
 
 def classes() -> list[type]:
-    return [value for name in rewind.__all__ if inspect.isclass(value := getattr(rewind, name))]
-
-
-@pytest.mark.parametrize("line", RELEASED)
-def test_what_was_released_is_there_and_takes_the_same_arguments(line: str) -> None:
-    name, is_function, _ = line.partition("(")
-
-    found = resolve_name(name)
-
-    if is_function:
-        released = signature_of(line.removeprefix(name))
-        now = list(inspect.signature(found).parameters.values())
-        required = {name for name, _, default in released if default is inspect.Parameter.empty}  # may get a default
-        plain = [(each.name, each.kind, each.empty if each.name in required else each.default) for each in now]
-        assert plain[: len(released)] == released
-        assert all(each.default is not each.empty for each in now[len(released) :])
-
-
-def signature_of(arguments: str) -> list[tuple[str, Any, Any]]:
-    function = eval(f"lambda {arguments[1:-1]}: None", vars(rewind))  # noqa: S307 - our own text
-    return [(each.name, each.kind, each.default) for each in inspect.signature(function).parameters.values()]
+    return [
+        value
+        for name in rewind.__all__
+        if type(value := getattr(rewind, name)) is not GenericAlias and inspect.isclass(value)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -74,7 +57,8 @@ def test_both_clients_have_the_same_names_and_arguments(blocking: Any, awaited: 
 
 
 def test_everything_public_is_described() -> None:
-    described = {name: getattr(rewind, name) for name in rewind.__all__ if callable(getattr(rewind, name))}
+    described = {name: getattr(rewind, name) for name in rewind.__all__}
+    described = {name: each for name, each in described.items() if inspect.isfunction(each) or each in classes()}
     for value in classes():
         members = public_members(value).items()
         described |= {

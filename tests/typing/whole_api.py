@@ -393,3 +393,29 @@ def with_tags(store: rewind.Store) -> None:
         store.append("student-3", rewind.NewEvent("Joined", b"{}", tags=["course:7"]), condition=condition)
     except rewind.ConditionFailed as error:
         assert_type(error.position, int)
+
+
+class Repository:
+    """A wrapper that passes its arguments on, and so must name their types."""
+
+    def __init__(self, store: rewind.Store) -> None:
+        self._store = store
+
+    def write(self, events: rewind.EventsArgument, part: rewind.PartArgument, versions: list[int] | rewind.All) -> None:
+        self._store.append("a", events)
+        self._store.append_many([part])
+        self._store.erase("a", versions)
+
+    def read(self, query: rewind.Query, after: rewind.After, consistency: rewind.Consistency) -> ContextReader:
+        return self._store.read_all(query=query, after=after, consistency=consistency)
+
+    def restart(self, after: rewind.After | rewind.Now, events: rewind.Chosen) -> None:
+        self._store.reset_group("g", after)
+        self._store.replay_parked("g", events)
+
+
+def traced(tracing: rewind.Tracing, delivery: AsyncDelivery) -> rewind.Connecting:
+    assert_type(tracing.begin("default", ["a"], ["T"]), rewind.Trace).end(None)
+    assert_type(delivery.ack(), rewind.Verdict)
+    assert_type(rewind.__version__, str)
+    return rewind.connect_async("127.0.0.1:7070", tracing=tracing)

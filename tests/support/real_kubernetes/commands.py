@@ -5,9 +5,11 @@ import textwrap
 import tomllib
 from pathlib import Path
 
+from real_nodes.releases import RELEASES
+
 ROOT = Path(__file__).parents[3]
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
-OLD_VERSION, OLD_RELEASE = "0.11.0", "a4d607738d7cdf306176467319f19a651d5c4b50"
+OLD_VERSION, OLD_RELEASE = list(RELEASES.items())[-1]
 
 
 def command_lines(text: str) -> list[str]:

@@ -60,7 +60,7 @@ def test_the_readme_the_tutorial_and_the_core_pages_run_in_order_on_one_node_in_
     with MemoryCluster(partitions=4) as cluster:
         environment, address = save_files(tmp_path, cluster.url), cluster.url.removeprefix("rewind://")
 
-        assert [run_python(block("readme-program")) for _ in range(2)] == ["{'seat-7': 'Ada'}\n"] * 2
+        assert [run_python(block("readme-program")) for _ in range(2)] == ["""1 Reserved b'{"guest":"Ada"}'\n"""] * 2
         for command, shown in STEPS:
             if not command.startswith("rewind status"):
                 check_step(command.removeprefix(f"kill -9 {SHOWN_PID} && "), shown, tmp_path, environment)

@@ -83,21 +83,27 @@ class TagIndex:
             row = ROW.pack(position, run.event_count, entry.index, record.offset, record.length)
             streams.add_keys(context, _keys_of([record]), row)
 
-    def plan(self, context: int, query: Query, *, after: int, end: int, since: int, growth: int) -> Step:
+    def plan(
+        self, context: int, query: Query, *, after: int, end: int, entry_index: int, growth: int, wanted: int
+    ) -> Step:
         """Return the next step of a read from position `after` to `end`, which is lower in a reverse read.
 
         There are no statistics. For each match, the next few rows of each choice of keys are fetched, and the choice
-        that reaches furthest is the rarest here. `growth` multiplies the number of rows. No entry before the index
-        `since` is needed.
+        that reaches furthest is the rarest here. `growth` multiplies the number of rows. A first step fetches fewer if
+        only a few events are `wanted`, because each row may be in another segment. See `Hints` for
+        `entry_index`.
         """
         reverse = end < after
         count = growth * max(KEY_ROWS_MIN, STEP_ROWS // max(2, len(query.tagged) + len(query.types)))
+        if growth == 1:
+            count = min(count, wanted * query.name_count)
         fetched: dict[str, list[StreamRow]] = {}
 
         def distance(key: str) -> int:
             """Return for how many positions from `after` on all rows of a key are known."""
             if key not in fetched:
-                fetched[key] = [*islice(self._streams.rows(context, key, after, reverse=reverse, since=since), count)]
+                found = self._streams.rows(context, key, after, reverse=reverse, entry_index=entry_index)
+                fetched[key] = [*islice(found, count)]
             rows = fetched[key]
             if len(rows) < count:
                 return whole

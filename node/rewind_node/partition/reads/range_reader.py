@@ -26,6 +26,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain, groupby, islice
 from operator import attrgetter
 
@@ -265,9 +266,11 @@ class RangeReader:
     def _read_by_index(self, read: RangeRead, query: Query, end: int) -> None:
         found, index, context = read.found, read.index, read.context
         read.skips, growth = True, 1
-        since = _row_of(index, context, found.after + 1).index if found.after and not read.reverse else 0
+        is_at_an_end = found.after in (0, index.position(context))
+        entry_index = 0 if is_at_an_end else _row_of(index, context, read.next_position).index
+        plan = partial(index.tags.plan, context, query, end=end, entry_index=entry_index, wanted=read.limits.count_max)
         while True:
-            step = index.tags.plan(context, query, after=found.through, end=end, since=since, growth=growth)
+            step = plan(after=found.through, growth=growth)
             try:
                 is_complete = self._add_proposed(read, step.rows)
             except NotCachedError:

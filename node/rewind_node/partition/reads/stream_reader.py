@@ -380,7 +380,7 @@ class StreamReader:
             return
         version = min(start, head) if reverse else start + 1  # the version of the next event
         is_first = True  # the first row may begin before `start`
-        for row in self._index.streams.rows(context, stream, start, reverse=reverse):
+        for row in self._index.streams.rows(context, stream, start, reverse=reverse, head=head):
             first = row.first_version
             last = first + row.event_count - 1
             if not first <= version <= last or not (is_first or version == (last if reverse else first)):

@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 from histories.deletion_model import View, visible
+from long_runs import scaled
 from planted.plant import Change, Plant, planted
 
 from rewind.core.base.rows import Filter, accept_chunk, accept_rows
@@ -26,6 +27,9 @@ from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.reads.stream_reader import StreamReader
 from rewind_node.storage.base import layout
 from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.index import segment_tree, stream_blocks
+from rewind_node.storage.index.segment_tree import StreamSegments
+from rewind_node.storage.index.stream_blocks import StreamFilter
 from rewind_node.storage.log.store import Store
 
 STREAMS = "abcde"
@@ -96,6 +100,20 @@ class Partition:
         ]
         random.choices(actions, (30, 10, 3, 25, 25, 6, 2))[0]()
 
+    def check_searches(self, context: int, stream: str) -> None:
+        """Compare the searches for a version with a walk through all segments."""
+        streams, head = self.index.streams, self.views[context].version(stream)
+        rows = list(streams.rows(context, stream, 0, reverse=False))
+        for version in range(1, head + 2):
+            later = [row for row in rows if row.last_version > version]
+            earlier = [row for row in reversed(rows) if row.first_version <= version]
+            hint = self.random.choice((0, head))
+            assert list(streams.rows(context, stream, version, reverse=False, head=hint)) == later
+            assert list(streams.rows(context, stream, version, reverse=True, head=hint)) == earlier
+            assert streams.first_version(context, stream, version, head) == max(
+                version, rows[0].first_version if rows else 0
+            )
+
     def check(self, context: int) -> None:
         view, index, reader = self.views[context], self.index, StreamReader(self.store, self.index)
         uncached = StreamReader(self.store, copy(index))
@@ -104,6 +122,7 @@ class Partition:
             read = context, stream, self.random.randint(0, view.version(stream)), self.random.choice((4, LARGE)), LARGE
             found, wanted = (each.chunk(*read, reverse=False)._replace(opened_bytes=0) for each in (reader, uncached))
             assert found == wanted
+        self.check_searches(context, self.random.choice(STREAMS))
         for reverse in (False, True):
             order = slice(None, None, -1 if reverse else 1)
             for stream in STREAMS:
@@ -128,8 +147,13 @@ def run_randomly(seed: int) -> None:
                 partition.check(context)
 
 
-@pytest.mark.parametrize("seed", range(6))
-def test_readers_see_what_the_model_has(seed: int) -> None:
+@pytest.mark.parametrize("seed", range(scaled(6)))
+def test_readers_see_what_the_model_has(seed: int, monkeypatch) -> None:
+    if seed % 3 == 2:  # Segments are many, and their filters rule out no stream.
+        monkeypatch.setattr(segment_tree, "MERGED_AT_ONCE", 20)
+        monkeypatch.setattr(StreamFilter, "add", lambda each, _: each.words.__setitem__(0, layout.U64_MAX))
+        monkeypatch.setattr(stream_blocks, "FILTER_BITS_PER_ROW", 0)
+
     run_randomly(seed)
 
 
@@ -170,6 +194,13 @@ MUTATIONS = {
         """
         - rows |= {self._key(context): watermark for context, watermark in self._frozen_watermarks.items()}
         + pass
+        """,
+    ),
+    "a search ends at an expired stream of the same name": Change(
+        StreamSegments._search,
+        """
+        - elif row.last_version < version or row.entry_index <= hints.expired_index:
+        + elif row.last_version < version:
         """,
     ),
     "a merge drops truncated rows that are still in use": Change(

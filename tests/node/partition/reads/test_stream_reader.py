@@ -39,7 +39,7 @@ def hide(replica, monkeypatch):
     def hide(change):
         rows_of = type(replica.index.streams).rows
 
-        def rows(index, context, stream, after, *, reverse):
+        def rows(index, context, stream, after, *, reverse, **_hints):
             changed = change(list(rows_of(index, context, stream, 0, reverse=False)))
             if reverse:
                 return iter([row for row in reversed(changed) if row.first_version <= after])

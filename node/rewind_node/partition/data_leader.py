@@ -19,8 +19,8 @@ from rewind_node.partition.replica import Leader, Replica
 from rewind_node.storage.base.page_cache import WAITING
 
 SNAPSHOT_INTERVAL_US = 10_000_000  # The pause after a snapshot is this long, plus this long for each MiB of its size.
-# It is that much longer for each so many sessions, too. Those of departed clients stay, and would otherwise be most of
-# what a quiet partition with retention logs and backs up. Under `--max-bytes`, appends may wait for the compaction.
+# It is that much longer for each so many sessions, too, unless appends may wait for the compaction. The sessions of
+# departed clients stay, and would otherwise be most of what a quiet partition with retention logs and backs up.
 SESSIONS_PER_INTERVAL = 1024
 
 
@@ -50,6 +50,7 @@ class DataLeader(Leader):
         self._reasons = reasons
         self._snapshot_requested = False  # While this is set, new entries wait until the log is applied.
         self._next_snapshot_us = 0
+        self._sessions_pause_us = 0  # It follows `_next_snapshot_us`; see `SESSIONS_PER_INTERVAL`.
 
     @property
     def may_log(self) -> bool:
@@ -151,7 +152,7 @@ class DataLeader(Leader):
     def request_snapshot(self) -> None:
         """Request a snapshot if deletions await compaction and the pause is over. May raise `DamagedError`."""
         snapshots, attempt = self._index.snapshots, self._cache.attempt
-        if self._replica.leading and snapshots.is_due and self._replica.node.now_us >= self._next_snapshot_us:
+        if self._replica.leading and snapshots.is_due and self._is_pause_over():
             self._replica.request_turn()
             # A snapshot may use the disk reserve, because it is the way to free space.
             if self._raft.storage_full or self._raft.quorum_full():
@@ -159,6 +160,13 @@ class DataLeader(Leader):
             # Each call reads a part of what `_log_snapshot` needs, which must neither read much nor wait for the disk.
             elif attempt(self._reasons, self._reasons.prepare) is not WAITING and self._reasons.is_prepared:
                 self._snapshot_requested |= attempt(snapshots, self._index.prefetch_snapshot) is True
+
+    def _is_pause_over(self) -> bool:
+        node = self._replica.node
+        if node.now_us < self._next_snapshot_us:
+            return False
+        is_over = node.now_us >= self._next_snapshot_us + self._sessions_pause_us
+        return is_over or self.appender.has_size_limits or node.is_any_disk_low(self._replica)
 
     def _log_snapshot(self, wall_us: int) -> bool:
         """Log the applied state once it is that at the end of the log, and return whether the request is finished."""
@@ -169,11 +177,11 @@ class DataLeader(Leader):
                 self.appender.log_records(body, wall_us)
             if removals:
                 return False  # It waits until those removals are applied, so that it has none of their reasons.
-            sessions = 0 if self.appender.has_size_limits else len(self._index.sessions)
-            size = PART_BYTES * (1 + sessions // SESSIONS_PER_INTERVAL)
+            size = PART_BYTES
             for body in pack_snapshot(self._index.snapshot(), self._raft.log.last_index + 1):
                 self.appender.log_records(body, wall_us)
                 size += len(body)
             self._next_snapshot_us = self._replica.node.now_us + SNAPSHOT_INTERVAL_US * size // PART_BYTES
+            self._sessions_pause_us = SNAPSHOT_INTERVAL_US * (len(self._index.sessions) // SESSIONS_PER_INTERVAL)
         self._snapshot_requested = False
         return True

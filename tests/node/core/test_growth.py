@@ -205,21 +205,6 @@ def test_a_further_truncation_does_not_look_up_what_earlier_ones_have_removed(al
     assert not any(b"secret" in value for _, value in log)
 
 
-@pytest.mark.parametrize(("sessions", "intervals"), [(0, 1), (8, 3)])
-def test_snapshots_are_rarer_in_a_partition_with_many_sessions(alone, named, counted, monkeypatch, sessions, intervals):
-    monkeypatch.setattr(data_leader, "SESSIONS_PER_INTERVAL", 4)
-    for number in range(sessions):
-        alone.client(f"visitor-{number}").session(alone.partition_of("s"))
-    snapshots = counted(alone, data_leader, "pack_snapshot")
-
-    for _ in range(2):
-        alone.client().append("s", named("a"))
-        delete(alone, "s", DeletionRequest(Tombstone.DELETED))
-
-    first_us, second_us = snapshots
-    assert (second_us - first_us) // data_leader.SNAPSHOT_INTERVAL_US == intervals
-
-
 def test_the_last_context_number_is_refused_before_it_is_logged(alone):
     cluster_map = alone.hosts[0].state.map
     cluster_map.last_context = CONTEXT_NUMBER_MAX

@@ -12,14 +12,28 @@ creates a context, both work.
 
 import os
 import weakref
+from contextlib import suppress
 
 import zmq
+
+from rewind.errors import Unavailable
+from rewind_cluster.util.open_files import TOO_MANY_FILES, lacks_descriptors
+
+NO_DESCRIPTORS = f"{TOO_MANY_FILES}: a store needs at least four for each node"
+CONTEXT_DESCRIPTORS = 8  # A context takes five on Linux, and so many on macOS.
+
+
+def check_descriptors(count: int) -> None:
+    """Raise `Unavailable` unless this process can open so many more descriptors."""
+    if lacks_descriptors(count):
+        raise Unavailable(NO_DESCRIPTORS)
 
 
 class SharedContext:
     """A ZeroMQ context. Hold this object until all sockets that were made from `zmq` are closed."""
 
     def __init__(self) -> None:
+        check_descriptors(CONTEXT_DESCRIPTORS)
         self.pid = os.getpid()
         self.zmq: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         # The default of 1,023 sockets would be reached by about a hundred stores.
@@ -28,6 +42,10 @@ class SharedContext:
         self.zmq.setsockopt(zmq.RCVHWM, 0)
         self.zmq.setsockopt(zmq.LINGER, 0)
         weakref.finalize(self, self.zmq.destroy).atexit = False  # an exiting program must not wait for its sockets
+        # The first socket starts the threads, and ZeroMQ ends the process if they lack descriptors. So that is done
+        # right after the check.
+        with suppress(zmq.ZMQError):
+            self.zmq.socket(zmq.PAIR).close()
 
 
 # The key is a process ID, because Python's at-fork hooks do not run under servers that fork in C.
@@ -37,7 +55,7 @@ if hasattr(os, "register_at_fork"):
 
 
 def shared_context() -> SharedContext:
-    """Return this process's context, which is new if no store holds one."""
+    """Return this process's context, which is new if no store holds one. May raise `Unavailable`."""
     context = _contexts.get(os.getpid())
     if context is None:
         context = _contexts[os.getpid()] = SharedContext()

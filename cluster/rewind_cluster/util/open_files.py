@@ -1,9 +1,24 @@
 """The limit of open files, whose usual 1,024 are too few for a program with many connections."""
 
+import errno
+import os
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 MACOS_OPEN_MAX = 10_240  # what macOS allows each process by default
+SHORTAGE_ERRNOS = errno.EMFILE, errno.ENFILE
+TOO_MANY_FILES = "this process has too many open files, so raise `ulimit -n`"
+
+
+def lacks_descriptors(count: int = 1) -> bool:
+    """Return whether this process cannot open so many more files or sockets now."""
+    with ExitStack() as opened:
+        try:
+            for _ in range(count):
+                opened.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+        except OSError as error:
+            return error.errno in SHORTAGE_ERRNOS
+    return False
 
 
 def raise_open_files_limit(wanted: int) -> int:

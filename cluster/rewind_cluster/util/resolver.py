@@ -9,6 +9,8 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from rewind_cluster.util.open_files import TOO_MANY_FILES, lacks_descriptors
+
 
 @dataclass(frozen=True, slots=True)
 class Resolution:
@@ -72,6 +74,8 @@ def _look_up(address: str, last: Resolution) -> Resolution:
     try:
         rows = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
     except OSError as error:
+        if lacks_descriptors():  # The C library may then report the name as unknown.
+            return Resolution(last.endpoints, TOO_MANY_FILES, lookups)
         endpoints = () if error.errno == socket.EAI_NONAME else last.endpoints
         return Resolution(endpoints, f"its name cannot be looked up: {error.strerror}", lookups)
     except UnicodeError:  # A label of the name is empty or too long.

@@ -1,11 +1,14 @@
 """`rewind gateway` as a process: its options, TLS, many subscribers, and SIGTERM."""
 
 import json
+import resource
 import socket
 import ssl
 import sys
 from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 import trustme
@@ -14,6 +17,7 @@ from real_nodes.keyed_cluster import command, key_command
 from waiting import until
 
 from rewind import NewEvent
+from rewind_cluster.util.open_files import TOO_MANY_FILES
 
 ANY_PORT = ("--listen", "127.0.0.1:0")
 
@@ -120,3 +124,25 @@ def test_100_subscribers_get_every_event_beside_20_that_stall_and_nothing_is_lef
         reading.events(4)
         assert gateway.terminate() == 0
     assert "Traceback" not in gateway.log
+
+
+@pytest.mark.slow
+def test_a_gateway_without_descriptors_says_so_and_serves_once_its_limit_is_raised(memory, context, start):
+    gateway = start("--servers", memory.url, "gateway", *ANY_PORT)
+    url, pid = urlsplit(gateway.url()), gateway.process.pid
+    limits = resource.prlimit(pid, resource.RLIMIT_NOFILE)
+
+    with ExitStack() as stack:
+        resource.prlimit(pid, resource.RLIMIT_NOFILE, (32, limits[1]))
+        first = stack.enter_context(closing(HTTPConnection(url.hostname, url.port)))
+        first.connect()
+        for _ in range(32):
+            stack.enter_context(socket.create_connection((url.hostname, url.port)))
+        until(lambda: f"no further connection can be accepted: {TOO_MANY_FILES}" in gateway.log)
+        first.request("GET", "/v1/marks")
+        refusal = first.getresponse()
+
+        assert (refusal.status, TOO_MANY_FILES in refusal.read().decode()) == (503, True)
+
+        resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
+        assert Caller(url.geturl(), context).get("/v1/marks").status == 200

@@ -56,13 +56,15 @@ def test_no_lag_is_shown_for_a_node_that_is_down() -> None:
     assert "n1, n2 (6 behind), n3 (down)\n" in output
 
 
-def test_many_learners_are_counted_unless_there_is_more_to_say() -> None:
+def test_many_learners_are_counted_and_so_are_those_that_are_down_or_behind() -> None:
     learners = [{"node": f"n{number}", "role": "learner", "match": 9} for number in range(2, 8)]
     replicas = [{"node": "n1", "role": "leader"}, *learners, {"node": "n8", "role": "learner", "match": 7}]
 
-    output = printed(partitions=[{"partition": 0, "leader": "n1", "commit": 9, "replicas": replicas}])
+    nodes = [{"id": name, "name": name, "state": "down"} for name in ("n2", "n3")]
 
-    assert "n1, n8 (learner, 2 behind), 6 learners\n" in output
+    output = printed(nodes=nodes, partitions=[{"partition": 0, "leader": "n1", "commit": 9, "replicas": replicas}])
+
+    assert "n1, 7 learners (1 of them behind, 2 of them down)\n" in output
 
 
 def test_the_status_shows_whether_the_node_has_its_native_module() -> None:

@@ -81,6 +81,7 @@ from rewind_node.core.handlers.levels import query_refusal
 from rewind_node.core.handlers.operating import limit_context, operate
 from rewind_node.core.handlers.subscriptions import Subscriptions
 from rewind_node.health.context_usage import context_table, node_usage
+from rewind_node.health.reports import first_lines
 from rewind_node.health.status import status
 from rewind_node.network.clients import Client
 from rewind_node.network.frames import ANONYMOUS, GENERATED_ROUTE_PREFIX, Caller, Frames
@@ -292,9 +293,8 @@ class ClientProtocol:
             text = f"this node speaks protocol versions {list(PROTOCOL_VERSIONS)}, not {message.versions}; upgrade one"
             self._refuse(route, "version", text)
         elif state.bootstrap_record is None:
-            self._refuse(
-                route, "founding", f"this node belongs to no cluster yet: {'; '.join(state.bootstrap_blockers)}"
-            )
+            blockers = "; ".join(first_lines(state.bootstrap_blockers))
+            self._refuse(route, "founding", f"this node belongs to no cluster yet: {blockers}")
         elif not self._authorizer.is_admitted(caller) and not is_map_current(state):
             self._refuse(route, "founding", NOT_CURRENT)
         elif not self._authorizer.is_admitted(caller):

@@ -350,3 +350,20 @@ def test_reads_say_whether_only_the_leader_may_answer(lab, consistency, leader_o
 
     messages = [request.make(1, 0) for request in requests]
     assert {(message.fresh, message.leader_only) for message in messages} == {(False, leader_only)}
+
+
+def test_an_error_counts_the_nodes_of_a_wide_cluster_and_names_each_problem_once(make_lab: Callable[..., Any]) -> None:
+    lab = make_lab(nodes=24)
+    lab.connect()
+    lab.advance(500_000)
+
+    for number, address in enumerate(sorted(lab.core._connections.by_address)[:12]):
+        lab.core.disconnected(address, lab.now_us)
+        lab.core.unreachable(address, "refused" if number else "no descriptor")
+
+    assert [each.rpartition(": ")[2] for each in lab.core._connections.describe_states().split("; ")] == [
+        "no descriptor",
+        "refused",
+        "10 more addresses are not ready",
+        "connected to 12 nodes",
+    ]

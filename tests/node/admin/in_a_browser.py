@@ -9,11 +9,13 @@ from datetime import timedelta
 from urllib.parse import urlencode
 
 import pytest
+from node_cores.wide_world import WideWorld
 from playwright.sync_api import BrowserContext, Page, expect, sync_playwright
 
 import rewind
 from rewind import NewEvent
 from rewind_node.admin.browsing import PAGE
+from rewind_node.health.status import status
 from rewind_node.tools.local.demo import free_port_base
 from rewind_node.tools.local.local_cluster import LocalCluster
 
@@ -88,6 +90,22 @@ def test_the_cluster_is_shown_with_its_rate_disk_space_and_groups(page):
     expect(page.locator("#partitions .rate").last).to_have_text(re.compile(r"\d"))
     expect(page.locator("#settings")).to_contain_text("open to everybody")
     expect(page.locator("#line")).not_to_have_attribute("d", "")
+
+
+@pytest.mark.parametrize("count", [3, 9, 24])
+def test_each_partition_shows_its_leader_and_the_zones_without_scrolling_sideways(page, count):
+    world = WideWorld(count, partitions=count).bootstrap()
+    world.wait(1_500_000)
+    document = status(world.hosts[0].node.state)
+    page.set_viewport_size({"width": 1440, "height": 1000})
+
+    page.route("**/api/status", lambda route: route.fulfill(json=document))
+    page.reload()
+
+    expect(page.locator("#partitions .leader")).to_have_count(count + 1)
+    assert page.evaluate("[...document.querySelectorAll('.scroll')].every(it => it.scrollWidth <= it.clientWidth)")
+    zones = page.locator("#columns" if count == 3 else "#partitions tr:last-child").locator(".zone")
+    expect(zones).to_have_text(["zone-0", "zone-1", "zone-2"])
 
 
 def test_one_of_ten_thousand_streams_is_found(page):

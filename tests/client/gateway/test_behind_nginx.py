@@ -3,6 +3,7 @@
 import http.client
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -20,6 +21,7 @@ from real_nodes.cluster import RealCluster
 from waiting import until
 
 import rewind
+from rewind_node.testing import MemoryCluster
 from rewind_node.tools.local.demo import free_port_base
 
 pytestmark = pytest.mark.processes
@@ -31,7 +33,7 @@ NGINX = """
 daemon off; master_process off; pid nginx.pid; error_log stderr;
 events {{}}
 http {{
-    access_log off;
+    access_log off; {setting}
     client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
     upstream gateways {{ server 127.0.0.1:{1} max_fails=0; server 127.0.0.1:{2} max_fails=0; keepalive 8; }}
     server {{
@@ -65,11 +67,16 @@ def running(*command: object, **options: object) -> Iterator[subprocess.Popen]:
             process.kill()
 
 
-def nginx(folder: Path, ports: list[int]):
-    (folder / "nginx.conf").write_text(NGINX.format(*ports), "utf-8")
+def nginx(folder: Path, ports: list[int], setting: str = ""):
+    (folder / "nginx.conf").write_text(NGINX.format(*ports, setting=setting), "utf-8")
     program = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
     assert program, "install nginx"
     return running(program, "-p", folder, "-c", "nginx.conf", "-e", "stderr", stderr=subprocess.DEVNULL)
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return not probe.connect_ex(("127.0.0.1", port))
 
 
 def write(caller: Caller, name: str, written: list[str], stopping: threading.Event) -> None:
@@ -155,3 +162,22 @@ def test_appends_take_effect_once_and_a_subscriber_gets_each_event_once_in_order
             assert {name: [str(event.id) for event in store.read(f"{{{name}}}s")] for name in written} == written
         tail = start("--servers", cluster.servers, "--json", "tail", "--ordered", "--after", "start")
         assert followed() == [json.loads(line)["id"] for line in islice(tail.process.stdout, total)]
+
+
+def test_the_setting_in_the_manual_lets_the_checkpoint_of_many_partitions_pass(tmp_path, start):
+    manual = (Path(__file__).parents[3] / "docs/operate/gateway.md").read_text("utf-8")
+    (advised,), statuses = re.findall(r"`(large_client_header_buffers.*?)`", manual), []
+    with MemoryCluster(partitions=320) as memory:
+        gateway = start("--servers", memory.url, "--timeout", 60, "gateway", "--listen", "127.0.0.1:0").url()
+        checkpoint = Caller(gateway, "default").get("/v1/read-all").json["checkpoint"]
+        grown = checkpoint.replace(":0", ":" + "0" * 19)  # It is as long as that of an old cluster, with its `seen`.
+        for setting in ("", f"{advised};"):
+            (port,) = free_ports(1)
+            with nginx(tmp_path, [port, *[int(gateway.rpartition(":")[2])] * 2], setting):
+                until(lambda port=port: is_listening(port))
+                with closing(
+                    Caller(f"http://127.0.0.1:{port}", "default").send("GET", "/v1/read-all", after=grown)
+                ) as sent:
+                    statuses.append(sent.getresponse().status)
+
+    assert statuses == [414, 200]

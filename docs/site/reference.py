@@ -126,6 +126,8 @@ def http_api() -> Iterator[str]:
     yield "[The guide](../develop/http.md) shows how to use these routes."
     yield api["info"]["description"]
     yield "## Routes"
+    context = components["parameters"]["context"]
+    yield f"Each route under `/v1` takes the parameter `context`. {context['description']}"
     for path, methods in api["paths"].items():
         for method, route in methods.items():
             yield f"### {method.upper()} {path}"
@@ -134,6 +136,7 @@ def http_api() -> Iterator[str]:
             parameters = [
                 components["parameters"].get(each.get("$ref", "").rpartition("/")[2], each)
                 for each in route.get("parameters", ())
+                if each.get("$ref") != "#/components/parameters/context"
             ]
             if parameters:
                 yield table(

@@ -154,8 +154,7 @@ class EventsDeleted(RewindError):  # noqa: N818
     cannot tell a retry from a conflict.
 
     Events that expired before they were deleted count as expired. So do those for which the order is unknown: in a
-    group that has fallen behind the retention, and in `subscribe_stream` if the deletion is older than the replica or
-    than its upgrade from 0.3.0.
+    group that has fallen behind the retention, and in `subscribe_stream` if the deletion is older than the replica.
     """
 
     def __init__(self, text: str, first_version: int | None = None, checkpoint: str | None = None) -> None:

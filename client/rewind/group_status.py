@@ -20,7 +20,7 @@ class GroupPartition:
         waiting: The number of events that have failed, and are to be delivered again.
         parked: The number of events that are parked (dead-lettered).
         replaying: The number of parked events that are to be delivered once more.
-        attempts: How often the oldest unsettled event has failed. It is None if the leader is older than version 0.6.0.
+        attempts: How often the oldest unsettled event has failed, if its leader reports that.
         retry_in: The seconds until the oldest unsettled event is retried.
 
     Comparisons ignore `attempts` and `retry_in`. `GroupStatus` has the same counts for the whole group.

@@ -1,9 +1,10 @@
 """OpenTelemetry tracing, from an append to the handling of its events: needs the extra `otel`.
 
 An append is a span of kind *producer*, from the call to the answer, retries included. Its context goes into the
-metadata of each event as `traceparent` and `tracestate`, unless the event has one already. A consumer handles an event
-within `Tracing.processing`: a span of kind *consumer* with a link to the append's, in whatever process and
-however much later. It is a link, not a parent: an event is handled by many, and again when a projection is rebuilt.
+metadata of each event as `traceparent` and `tracestate`, unless the event has one already or its metadata is at the
+size limit. A consumer handles an event within `Tracing.processing`: a span of kind *consumer* with a link to the
+append's, in whatever process and however much later. It is a link, not a parent: an event is handled by many, and again
+when a projection is rebuilt.
 
     from rewind.otel import Tracing
 
@@ -15,11 +16,13 @@ however much later. It is a link, not a parent: an event is handled by many, and
                 with tracing.processing(event):
                     handle(event)
 
-Attributes are named after OpenTelemetry's semantic conventions for messaging; those specific to Rewind begin with
-`messaging.rewind`. Stream names have too high a cardinality for span names, so a span is named after the operation and
-the type of its events: `append OrderPlaced`, `process OrderPlaced`, and `append` where types differ. `error.type` is an
-exception's class. The metadata is that of the W3C's Trace Context (https://www.w3.org/TR/trace-context/), whatever
-propagators the process has. The span of an append links to the trace contexts that its events already carry.
+Attributes are named after OpenTelemetry's semantic conventions for messaging; Rewind's own, under `messaging.rewind`,
+are `destination.context`, `destination.streams` and `message.version`.
+
+Stream names have too high a cardinality for span names, so a span is named after the operation and the type of its
+events: `append OrderPlaced`, `process OrderPlaced`, and `append` where types differ. `error.type` is an exception's
+class. The metadata is that of the W3C's Trace Context (https://www.w3.org/TR/trace-context/), whatever propagators the
+process has. The span of an append links to the trace contexts that its events already carry.
 """
 
 import logging

@@ -17,8 +17,8 @@ from rewind.eventsourcing.snapshots import CONTEXT_SUFFIX
 def forget(application: Application[Any], aggregate_id: UUID | str) -> datetime:
     """Erase the events and snapshots of an aggregate, and remove it from this application object's cache.
 
-    After an error, call it again. It needs nodes of 0.3.0, and the permission `--delete` for the application's context
-    and for the context of its snapshots.
+    After an error, call it again. It needs the permission `--delete` for the application's context and for the context
+    of its snapshots.
 
     Args:
         application: An application that is stored in Rewind.

@@ -10,7 +10,11 @@ So the bytes are counted as they arrive, and three rules keep their sum below th
   for admission again once it has taken its message, and continues at its checkpoint.
 - If the messages alone leave no room, the subscribers that have stalled longest are dropped.
 
-Each partition of a consumer group counts as a subscriber too, see `rewind.gateway.polls.membership`.
+A subscriber that is behind holds a few megabytes, or up to three times the size of an append for each partition. One
+that alone exceeds the limit ends with `Overloaded`, which by default takes appends of 8 MiB in over 20 partitions.
+
+Each partition of a consumer group counts as a subscriber too, see `rewind.gateway.polls.membership`. A polled group
+ends only if its events in progress, about 1 KB each, leave no room.
 
 Nothing here does I/O or reads a clock.
 """

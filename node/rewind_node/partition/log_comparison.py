@@ -8,6 +8,15 @@ same term, because compaction keeps the digest of a term's first records (see `m
 A corrupt entry is compared by the digest that the next one names. Without that, and inside the gap of a leader before
 0.11.0, which does not say where its gaps begin, the comparison goes back one entry at a time. That must end soon even
 if a whole log is unreadable, so later steps double, and can pass over the entry at which two histories part.
+
+The comparison can also miss a difference in these cases:
+
+- A version before 0.11.0 has compacted that term.
+- A replaced replica finds corruption when it is loaded, and its repair takes the leader's gap.
+- The term's first records are equal too. That takes a leader that was reverted with its memory, or else the same client
+  and a hybrid clock that is ahead of the wall clock.
+
+It verifies no chain, so a lost disk write can be taken for a diverged log, which is then kept.
 """
 
 from rewind_cluster.entry import MEMBERSHIP, Entry

@@ -2,6 +2,10 @@
 
 A send epoch is one ordered run of sends to one leader, see `writer.py`. When a refusal ends it, the unanswered
 appends are resent in the next epoch.
+
+After a refusal at a context's limit, the client waits for all answers of that epoch, because an unanswered append would
+be resent in doubt. If the context is full, it then fails all of that writer's appends. For the rate it fails those that
+have used half of their timeout.
 """
 
 from dataclasses import dataclass

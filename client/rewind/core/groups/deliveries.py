@@ -9,7 +9,9 @@ round-robin, so that no partition starves another.
 When an exception ends the member, the events that may have caused it get a degree of `Blame`. `CERTAIN` counts a failed
 attempt, and the last attempt parks the event. `LIKELY` counts an attempt too, but never the last one. `SHARED` is for a
 batch that failed as a whole, and counts none. Such events become *suspects*, and the next owner *isolates* them: it
-delivers each of them alone.
+delivers each of them alone. Reactors and effect workers take further events while others run. For them a suspect waits
+for the calls in flight, and the next events wait for the suspect. Nothing waits for a call beyond its first five
+seconds, so a call that hangs holds back only its own stream. Such a call may be charged for the crash of another.
 
 After four seconds without contact, a member cannot know whether it still owns a partition. `ack`, `nack` and `park`
 then wait for at most five seconds or the store's timeout, and return True if they still do not know. A group object

@@ -1,4 +1,11 @@
-"""The refusal of requests that need a feature level which the cluster does not have yet."""
+"""The refusal of requests that need a feature level which the cluster does not have yet.
+
+An older node ignores what it does not know, such as a condition, and would accept the append unchecked. So a client
+checks the node's level before each send, and a node checks the cluster's level.
+
+The controller announces a rise of the level in its status report, and logs it only when each recent report has repeated
+that. From then on a node tells clients to retry, so none refuses a request because it has not heard of the rise.
+"""
 
 from rewind_cluster import feature_levels
 from rewind_cluster.batches import AppendRun

@@ -6,6 +6,10 @@ An append that is refused for its contents is charged too.
 
 No limit stops a deletion or an append of marks alone, because they are the way out. Nor does one stop an attempt that
 is in doubt, whose client could otherwise never learn the outcome.
+
+Appends to a context with a rate stay out of batch coalescing, and get no more of a store's or a gateway's memory than
+they leave free. Without a limit, nodes do not slice bulk appends for fairness, because that costs heavy writers half of
+their rate.
 """
 
 from collections.abc import Callable, Mapping, Sequence

@@ -22,6 +22,11 @@ operator deletes or discards it. If that child is then not compacted, its next d
 
 An ordered context's child is its number modulo K, which its record in partition 0 then names. A partial entry keeps its
 horizon. A split entry has none, and can be split again or compacted like any other.
+
+Each child has a header and an index row for every old entry, and a run of appends becomes up to K smaller ones. With
+`--split 4` and events of 256 bytes, the logs grow by 3 % if an entry has 100 events, by 20 % with ten, and by 90 % with
+one. `read_all` then takes 1.4 to 4.3 times the CPU time, and a stream's read up to 1.4 times. Entries that have lost
+single events are slower still, because each stretch of consecutive positions becomes a record.
 """
 
 import re

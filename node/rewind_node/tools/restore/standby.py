@@ -2,6 +2,15 @@
 
 It polls only its own cluster's folder. But a cluster that is recovered or restored gets a new ID, and with it a new
 folder. So whenever its own has been quiet for a while, the standby lists the whole repository.
+
+A running standby warns in each of these cases. The final restore does the following, if it can read the repository:
+
+- A cluster that was recovered or restored from this one has a newer backup: it exits with 2, unless it has `--force`.
+- That cluster's first backup is unfinished or unreadable, or another related cluster has a newer backup: it warns.
+- The standby was stopped, or cannot read the newer files: it catches up to `--until`. For the standby's own last time
+  it exits with 2, unless it has `--force`.
+- The backups have stopped, or go elsewhere: it cannot tell. The standby warns after three times the last interval
+  between recovery points, and at least a minute.
 """
 
 from collections.abc import Callable, Sequence

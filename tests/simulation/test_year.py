@@ -1,4 +1,9 @@
-"""After a year of changes, a node keeps no more for what has left than after a tenth of it, apart from named limits."""
+"""After a year of changes, a node keeps no more for what has left than after a tenth of it, apart from named limits.
+
+A command's read costs no more either.
+"""
+
+from typing import NamedTuple
 
 import pytest
 from census import Census
@@ -29,9 +34,14 @@ BOUNDED = {"Activity._samples", "Handshake._logged_refusals", "RaftLog._cache", 
 FEW_NAMES = {"BootstrapRecord.nodes", "ControlPartition._proposed_name", "GroupTable._changed"}
 
 
+class Period(NamedTuple):
+    items: dict[str, int]  # of the oldest node
+    owners: set[str]  # where any node names something that left in an earlier period
+    calls: int  # of a command's read
+
+
 @pytest.fixture(scope="module")
 def periods():
-    """For each period: the oldest node's items, and where any node names something that left in an earlier one."""
     with shortened_timeouts(short=True), pytest.MonkeyPatch.context() as patch:
         patch.setattr(defragmenter, "DELAY_US", 1_000_000)
         year, departed, found = Year(seed=1), set(), []
@@ -40,7 +50,8 @@ def periods():
             year.run_period()
             items = Census(oldest.node).items
             items["the node's stored records"] = len(list(oldest.engine.scan(NODE, b"", b"\xff")))
-            found.append((items, Census([host.node for host in year.hosts]).owners_of(departed)))
+            owners = Census([host.node for host in year.hosts]).owners_of(departed)
+            found.append(Period(items, owners, year.calls_of_a_read()))
             departed = set(year.departed)
     assert oldest.starts == 1
     return found
@@ -49,16 +60,22 @@ def periods():
 def test_only_the_tables_with_a_named_limit_grow_through_the_year(periods):
     def keeps_growing(table):
         """Compare the first tenth, the middle and the end, because a table also changes with the node's roles."""
-        sizes = [items[table] for items, _ in periods]
+        sizes = [each.items[table] for each in periods]
         first, middle, last = sizes[:2], sizes[8:12], sizes[-3:]
         return max(first) < min(middle) and max(middle) < min(last)
 
-    growing = set(filter(keeps_growing, periods[-1][0]))
+    growing = set(filter(keeps_growing, periods[-1].items))
 
     assert growing - BOUNDED - DELETED_CONTEXTS - SESSIONS - TERMS == REMOVED_NODES
 
 
 def test_no_other_table_names_a_node_context_or_group_that_has_left(periods):
-    owners = {owner for _, each in periods for owner in each}
+    owners = {owner for each in periods for owner in each.owners}
 
     assert owners - BOUNDED - FEW_NAMES == REMOVED_NODES
+
+
+def test_a_commands_read_of_an_old_stream_costs_at_most_a_tenth_more_than_at_the_start(periods):
+    calls = [each.calls for each in periods]
+
+    assert max(calls) <= 1.1 * max(calls[:2])

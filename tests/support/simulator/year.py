@@ -8,7 +8,9 @@ from collections.abc import Callable
 from datetime import timedelta
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
+from call_counts import counting_calls
 from node_cores.small_world import SmallWorld
 
 from rewind.calls.calls import Calls
@@ -20,10 +22,11 @@ from rewind_cluster.clock import microseconds
 from rewind_cluster.control_records import Change, ContextLimits
 from rewind_cluster.names import CONTROL
 from rewind_cluster.planning.operations import changes_for
-from rewind_cluster.protocol.client_messages import Code, Failed
+from rewind_cluster.protocol.client_messages import Code, Failed, ReadStream
 from rewind_cluster.protocol.group_messages import AttendGroup, ClaimGroup, DeleteGroup, SettleGroup
 from rewind_node.health.status import status
 from rewind_node.maintenance.deletion_progress import pending_since
+from rewind_node.partition.read_replies import CHUNK_BYTES_MAX, CHUNK_EVENTS_MAX, ReadReplies
 from rewind_node.placement.controller import current_situation
 from simulator.clients.client_machine import CALL_TIMEOUT_US
 from simulator.host import Host
@@ -34,6 +37,7 @@ PERIODS = 20
 PERIOD_US = 365 * DAY_US // PERIODS
 POLL_US = 250_000  # A status is too slow to be built more often.
 REPORTS_US = 1_500_000  # By then each node has the others' clocks.
+ACCOUNT = "account"  # a stream that lives all year
 
 
 class Year(SmallWorld):
@@ -58,6 +62,29 @@ class Year(SmallWorld):
         self._visit(f"late-{self.periods}")
         self._skip(second_us)
         self._skip(PERIOD_US - first_us - second_us)
+
+    def calls_of_a_read(self) -> int:
+        """Add to `ACCOUNT`, and return the calls with which its leader then serves a command that has it cached."""
+        calls, serve, counts = self.clients[0].calls, ReadReplies.serve, []
+        partition = calls.partition_of(ACCOUNT)
+
+        def read(after: int | None) -> None:
+            self._ask(ReadStream, partition, calls.origin.context, ACCOUNT, after, *limits)
+
+        def counted(*arguments: Any) -> None:
+            with counting_calls() as made:
+                serve(*arguments)
+            counts.append(len(made))
+
+        limits = CHUNK_EVENTS_MAX, CHUNK_BYTES_MAX, False, True, 0
+        version = self._call(calls.append(ACCOUNT, [NewEvent("Moved", b"{}") for _ in range(3)], ANY, None)).version
+        replica = self.leads(partition).node.state.replicas[partition]
+        index = replica.raft.commit
+        self.until(lambda: replica.checkpointed >= index)  # Until then, the read would find its events in memory.
+        read(None)
+        with patch.object(ReadReplies, "serve", counted):
+            read(version - 2)
+        return counts[-1]
 
     def _skip(self, us: int) -> None:
         """Set all wall clocks forward. All must become well, with a `gone_before` that is at most a week old."""

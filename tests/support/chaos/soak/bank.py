@@ -3,7 +3,6 @@
 Reactions and timers do not check whether they have already run, so that a repetition shows in the events.
 """
 
-import random
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
@@ -11,18 +10,22 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import rewind
-from chaos.soak.site import Journal, Site
+from chaos.soak.site import CALL_S, Site
 from rewind import app
 from rewind.app import Codec, Timer, Tombstone
 
-ACCOUNTS = 300
 PREFIX = "account-"
+ACCOUNTS = [f"{PREFIX}{number}" for number in range(300)]  # These keep all their events, so that their ageing shows.
+SAVINGS = [f"{PREFIX}savings-{number}" for number in range(12)]  # The bookkeeper closes their books.
 OPENING_CENTS = 100_000
+TOTAL_CENTS = OPENING_CENTS * (len(ACCOUNTS) + len(SAVINGS))
 TICK = timedelta(seconds=5)
+GROUPS = "credit", "mail"
 CLICKS = "clicks"  # a context with retention
 CLICKS_AGE = timedelta(seconds=20)
 GONE, KEPT = "ZZgone", "ZZkept"  # Files are searched for these. Data with the first is deleted in the end.
-MAIL_FAILURE_CHANCE = 0.002
+# An export reads ahead of its output. With these statements before them, it reads the accounts only later.
+STATEMENTS, STATEMENT_BYTES = 48, 256 * 1024
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS balances_{0} (id text PRIMARY KEY, cents bigint);
 CREATE TABLE IF NOT EXISTS names_{0} (id text PRIMARY KEY, name text)
@@ -37,6 +40,28 @@ class Moved:
     reference: str
     cents: int
     to: str = ""
+
+
+@dataclass
+class CarriedForward:
+    """The summary that replaces an account's earlier events."""
+
+    cents: int
+    holds: dict[str, int]
+
+
+@dataclass
+class Drafted:
+    """The name of a payee in a draft, which is a stream that is soon deleted."""
+
+    name: str
+
+
+@dataclass
+class Filed:
+    """An old statement."""
+
+    text: str
 
 
 @dataclass
@@ -70,14 +95,21 @@ class State(NamedTuple):
 
 
 CODEC = Codec(
-    Moved | Registered | Claimed | Ticked,
+    Moved | CarriedForward | Drafted | Filed | Registered | Claimed | Ticked,
     tags={"customer": "customer", "handle": "handle"},
     personal={Registered: {"name": "customer"}},
 )
 
 
+def initial() -> State:
+    """Return the state of an empty stream."""
+    return State(0, 0, {})
+
+
 def evolve(state: State, value: object) -> State:
     """Return the state after an event."""
+    if isinstance(value, CarriedForward):
+        return State(state.events + 1, value.cents, value.holds)
     if not isinstance(value, Moved):
         return state._replace(events=state.events + 1)
     holds = {reference: cents for reference, cents in state.holds.items() if reference != value.reference}
@@ -86,38 +118,34 @@ def evolve(state: State, value: object) -> State:
     return State(state.events + 1, state.cents + value.cents, holds)
 
 
-def commands(store: Any, kind: type = app.Commands, *, speculative: bool = False) -> Any:
+def commands(store: Any, kind: type = app.Commands, **options: bool) -> Any:
     """Return the bank's commands. `kind` is `AsyncCommands` for an asyncio store."""
-    return kind(store, CODEC, lambda: State(0, 0, {}), evolve, speculative=speculative)
+    return kind(store, CODEC, initial, evolve, **options)
 
 
 def open_bank(site: Site, store: rewind.Store) -> None:
-    """Create the accounts, the recurring timer, the context of clicks, and the tables in PostgreSQL."""
+    """Create the statements, the accounts, the groups, the recurring timer, the clicks' context and the tables."""
     with site.connect_postgresql() as database:
         database.execute(";".join(map(SCHEMA.format, ("live", "rebuilt"))))
     store.create_context(CLICKS)
     store.set_retention(CLICKS, max_age=CLICKS_AGE)
-    bank = commands(store)
-    for number in range(ACCOUNTS):
-        bank.execute(f"{PREFIX}{number}", lambda _, number=number: [Moved("opened", str(number), OPENING_CENTS)])
-    bank.execute(f"{PREFIX}clock", lambda _: [Timer.after("tick", TICK)])
+    for group in GROUPS:  # A truncation waits only for the groups that exist.
+        store.reset_group(group, None)
+    for number in range(STATEMENTS):
+        store.append(f"statement-{number}", CODEC.encode(Filed("x" * STATEMENT_BYTES)))
+    for account in *ACCOUNTS, *SAVINGS:
+        store.append(account, CODEC.encode(Moved("opened", account, OPENING_CENTS)))
+    commands(store).execute(f"{PREFIX}clock", lambda _: [Timer.after("tick", TICK)], timeout=CALL_S)
 
 
-def _is_debit(value: object) -> bool:
+def is_debit(value: object) -> bool:
+    """Return whether an event begins a transfer."""
     return isinstance(value, Moved) and value.kind == "debited"
 
 
 def credit(value: Any, _: rewind.Event) -> dict[str, Callable]:
     """React to a debit with its credit."""
-    return {value.to: lambda _: [Moved("credited", value.reference, -value.cents)]} if _is_debit(value) else {}
-
-
-def mail(site: Site, value: Any, _: rewind.Event, key: object) -> None:
-    """Send a mail about a debit, which fails now and then."""
-    if _is_debit(value):
-        if random.random() < MAIL_FAILURE_CHANCE:
-            raise ConnectionError("an injected failure of the mail service")
-        site.write(Journal.MAILS, value.reference, key)
+    return {value.to: lambda _: [Moved("credited", value.reference, -value.cents)]} if is_debit(value) else {}
 
 
 def timer_handlers(site: Site) -> dict[str, Callable]:
@@ -154,7 +182,11 @@ def _project(name: str, placeholder: str, transaction: Any, value: object, event
             "ON CONFLICT (id) DO UPDATE SET cents = balances_{0}.cents + excluded.cents",
             value.cents,
         )
-    elif isinstance(value, Registered):
+    elif isinstance(value, CarriedForward):  # Only a rebuild takes it, or it would hide a wrong sum.
+        execute("INSERT INTO balances_{0} VALUES (?, ?) ON CONFLICT (id) DO NOTHING", value.cents)
+    elif isinstance(value, Registered | Drafted):
         execute("INSERT INTO names_{0} VALUES (?, ?)", value.name)
+    elif isinstance(value, Tombstone) and value.type == "$deleted":
+        execute("DELETE FROM names_{0} WHERE id = ?")
     elif isinstance(value, Tombstone) and value.covers(1, "name"):
         execute("UPDATE names_{0} SET name = NULL WHERE id = ?")

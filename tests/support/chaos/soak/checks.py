@@ -2,7 +2,7 @@
 
 import sqlite3
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
 from itertools import pairwise
@@ -10,45 +10,51 @@ from operator import attrgetter
 from pathlib import Path
 
 from real_nodes.keyed_cluster import KeyedCluster
-from waiting import until
 
 import rewind
 from chaos.deletions.operator import BACKUP_FAULTS
 from chaos.soak import bank
-from chaos.soak.bank import CODEC, GONE, KEPT, Claimed, Moved, Registered, Ticked
+from chaos.soak.bank import CODEC, GONE, GROUPS, KEPT, Claimed, Moved, Registered, Ticked
+from chaos.soak.copies import check_copies
 from chaos.soak.deployment import Deployment, run_command
-from chaos.soak.site import CALL_S, Journal, Site
+from chaos.soak.history import History, whole_history
+from chaos.soak.site import CALL_S, Flag, Journal, Site
 from rewind import app
 from rewind.tokens import make_token
 from rewind_node.tools.local.local_cluster import PROGRAM
 
 Checks = Iterator[tuple[str, bool]]
 Lines = Iterable[tuple[str, ...]]
-GROUPS = "credit", "mail"
 QUERIES = "SELECT * FROM balances_{}", "SELECT * FROM names_{}"
-FINISH_S = 300.0
 
 
 def check_all(deployment: Deployment) -> Checks:
     """End the load, wait for the workers, and check everything. A step that fails or times out raises."""
     site = deployment.site
-    site.end()
-    _wait(lambda: len(set(site.read(Journal.STOPPED))) == 2, "both writers have stopped")
+    _stop(deployment, Flag.LAST_EXPORTS, "exporter")
+    _stop(deployment, Flag.END, "writer-a", "writer-b", "bookkeeper")
     with site.connect(timeout=CALL_S) as store:
         yield from _finish_deletions(site, store)
-        _wait_for_workers(site, store)
-        events = _all_events(store)
+        _wait_for_workers(deployment, store)
+        stored = _all_events(store)
+        history = whole_history(site, stored)
+        yield from check_history(history)
+        events = [event for own in history.values() for event in own]
         values = list(map(CODEC.decode, events))
         yield from check_ledger(values, site.read(Journal.ACKNOWLEDGED), site.read(Journal.MAILS))
-        yield from _check_read_models(site, store, events, values)
-    yield from _check_subscriber(site, events)
-    yield from _check_backup(deployment, events)
+        yield from _check_read_models(deployment, store, events, values)
+        yield from _check_subscriber(deployment, events)
+        yield from check_copies(site, stored, history)
+        _wait_for_expiry(deployment, store)
+    yield from _check_backup(deployment, stored)
     yield from _check_files(deployment)
     deployment.admin("status", "--wait")
 
 
-def _wait(condition: Callable[[], bool], what: str) -> None:
-    until(condition, what, limit_s=FINISH_S, poll_s=1.0)
+def _stop(deployment: Deployment, flag: Flag, *programs: str) -> None:
+    site = deployment.site
+    site.flag(flag).touch()
+    deployment.wait(lambda: {name for (name,) in site.read(Journal.STOPPED)} >= {*programs}, f"{programs} have stopped")
 
 
 def _all_events(store: rewind.Store) -> list[rewind.Event]:
@@ -68,15 +74,29 @@ def _finish_deletions(site: Site, store: rewind.Store) -> Checks:
             store.delete_context(context.name)
 
 
-def _wait_for_workers(site: Site, store: rewind.Store) -> None:
+def _wait_for_workers(deployment: Deployment, store: rewind.Store) -> None:
+    site, wait = deployment.site, deployment.wait
     index = site.directory / "check.db"
-    timers = app.Timers(bank.commands(store), bank.timer_handlers(site), index, prefix=bank.PREFIX)
-    _wait(lambda: not timers.pending(), "all timers have fired")
-    _wait(lambda: not any(store.group_status(name).lag for name in GROUPS), "the groups have nothing left")
+    timers = app.Timers(bank.commands(store, partial=True), bank.timer_handlers(site), index, prefix=bank.PREFIX)
+    wait(lambda: not timers.pending(), "all timers have fired")
+    wait(lambda: not any(store.group_status(name).lag for name in GROUPS), "the groups have nothing left")
+
+
+def _wait_for_expiry(deployment: Deployment, store: rewind.Store) -> None:
     with store.with_context(bank.CLICKS) as clicks:
         # Without a checkpoint, a read skips the events that are due but have not expired yet.
         beginning = make_token(clicks._calls.origin, dict.fromkeys(clicks._calls.partitions, 0))
-        _wait(lambda: not list(clicks.read_all(after=beginning, skip_expired=True)), "all clicks have expired")
+        deployment.wait(lambda: not list(clicks.read_all(after=beginning, skip_expired=True)), "all clicks are gone")
+
+
+def check_history(history: History) -> Checks:
+    """Check that each version of each stream is either stored, or was removed by the bookkeeper."""
+    types = Counter(event.type for events in history.values() for event in events)
+    is_whole = all([event.version for event in events] == [*range(1, len(events) + 1)] for events in history.values())
+    yield (
+        f"{types['$truncated']} truncations and {types['$deleted']} deletions have removed just their events",
+        is_whole,
+    )
 
 
 def check_ledger(values: Sequence[object], acknowledged: Lines, mails: Lines) -> Checks:
@@ -92,7 +112,7 @@ def check_ledger(values: Sequence[object], acknowledged: Lines, mails: Lines) ->
 
     debits, holds, wanted = references("debited"), references("held"), set(acknowledged)
     intervals = {round(later - earlier, 3) for earlier, later in pairwise(ticks)}
-    yield "money is conserved", sum(each.cents for each in moves) == bank.ACCOUNTS * bank.OPENING_CENTS
+    yield "money is conserved", sum(each.cents for each in moves) == bank.TOTAL_CENTS
     yield "no event is stored twice", max(stored.values()) == 1
     yield f"{len(wanted)} acknowledged commands are stored", bool(wanted) and wanted <= stored.keys()
     yield f"{len(debits)} transfers are credited once", debits == references("credited")
@@ -102,21 +122,21 @@ def check_ledger(values: Sequence[object], acknowledged: Lines, mails: Lines) ->
     yield "each mail was sent, always with the same key", sorted(reference for reference, _ in set(mails)) == debits
 
 
-def _check_read_models(site: Site, store: rewind.Store, events: list[rewind.Event], values: list[object]) -> Checks:
-    balances, names = Counter(), {}
+def _check_read_models(deployment: Deployment, store: rewind.Store, events: list[rewind.Event], values: list) -> Checks:
+    site, balances, names = deployment.site, Counter(), {}
     for event, value in zip(events, values, strict=True):
         if isinstance(value, Moved):
             balances[event.stream] += value.cents
         elif isinstance(value, Registered):
             names[event.stream] = value.name
-    load = bank.commands(store).load
+    load = partial(bank.commands(store, partial=True).load, timeout=CALL_S)
     yield "each account's state equals its events", all(load(each).state.cents == balances[each] for each in balances)
     for product, projection, connect in (
         ("SQLite", bank.sqlite_projection, partial(sqlite3.connect, site.directory / "bank.db")),
         ("PostgreSQL", bank.postgresql_projection, site.connect_postgresql),
     ):
         live = projection(site, store, "live")
-        _wait(lambda live=live: not live.lag(), f"the projection into {product} has caught up")
+        deployment.wait(lambda live=live: not live.lag(), f"the projection into {product} has caught up")
         projection(site, store, "rebuilt").catch_up()
         for name in "live", "rebuilt":
             with closing(connect()) as database:
@@ -124,8 +144,9 @@ def _check_read_models(site: Site, store: rewind.Store, events: list[rewind.Even
             yield f"the {name} read model in {product} equals the events", list(map(dict, tables)) == [balances, names]
 
 
-def _check_subscriber(site: Site, events: list[rewind.Event]) -> Checks:
-    _wait(lambda: sum(1 for _ in site.read(Journal.FOLLOWED)) >= len(events), "the gateway's subscriber has all events")
+def _check_subscriber(deployment: Deployment, events: list[rewind.Event]) -> Checks:
+    site = deployment.site
+    deployment.wait(lambda: sum(1 for _ in site.read(Journal.FOLLOWED)) >= len(events), "the subscriber has all events")
     followed = sorted(site.read(Journal.FOLLOWED), key=lambda line: line[0])  # This keeps the order within a stream.
     is_same = followed == [(event.stream, str(event.version)) for event in events]
     yield f"the gateway's subscriber got each of {len(events)} events once and in order", is_same

@@ -10,6 +10,7 @@ from chaos.faults.network_faults import hold
 from chaos.named import APPLICATION
 from chaos.plan import ALL_KINDS, draw
 from chaos.soak.deployment import Deployment
+from chaos.soak.outages import restart_postgresql, stop_mail_service
 
 NAMES = (
     "kill -9 of one",
@@ -22,6 +23,7 @@ NAMES = (
     "client paused",
     "client killed",
 )
+MAIL_OUTAGE = "mail service down"
 POLL_S = 0.1
 START_S = 5.0  # A restarted program connects, and the status notices a restarted node, before the next fault.
 FAULT_MAX_S = 45.0  # This outlasts leases, the timeouts of calls, and the heartbeats of connections.
@@ -29,31 +31,25 @@ FAULT_MAX_SHARE = 0.03  # of the time for all faults, so that a short run has se
 
 
 def draw_faults(seed: int, seconds: float) -> list[Fault]:
-    """Return more faults than fit into `seconds`. They share one area, so that none overlap."""
+    """Return more faults than fit into `seconds`, the first a mail outage. They share one area, so none overlap."""
     known = {kind.name: kind.course for kind in ALL_KINDS}
     courses = {name: known[name] for name in NAMES} | {
-        "PostgreSQL restarted": _restart_postgresql,
+        MAIL_OUTAGE: stop_mail_service,
+        "PostgreSQL restarted": restart_postgresql,
         "cut in both directions": partial(_cut, is_mutual=True),
         "cut in one direction": partial(_cut, is_mutual=False),
         "20 % loss": _lose_packets,
         "addresses swapped": _swap_addresses,
     }
     longest_s = min(FAULT_MAX_S, seconds * FAULT_MAX_SHARE)
-    kinds = [Kind(name, "soak", (0.5, longest_s), partial(_then_recover, each)) for name, each in courses.items()]
-    return draw(seed, seconds, kinds)
+    kinds = {name: Kind(name, "soak", (0.5, longest_s), partial(_then_recover, each)) for name, each in courses.items()}
+    return [Fault(0, kinds[MAIL_OUTAGE], 0, longest_s, f"fault/{seed}/0"), *draw(seed, seconds, [*kinds.values()])]
 
 
 def _then_recover(course: Callable[..., Course], world: Deployment, random: Random, seconds: float) -> Course:
     yield from course(world, random, seconds)
     yield max(seconds / 2, START_S)
     yield from wait_until(world, "the return to `all is well`", lambda it: "" if it["well"] else str(it["attention"]))
-
-
-def _restart_postgresql(world: Deployment, _: Random, seconds: float) -> Course:
-    world.note("the server stops")
-    world.postgresql.control("stop", "-m", "fast")
-    yield seconds
-    world.postgresql.start()
 
 
 def _cut(world: Deployment, random: Random, seconds: float, *, is_mutual: bool) -> Course:

@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -10,14 +10,19 @@ from pathlib import Path
 from statistics import mean, median
 
 from chaos.nodes import anonymous_bytes
-from chaos.soak.counting import COUNTED_SHARE
+from chaos.soak.counting import IN_NODES
 from chaos.soak.deployment import Deployment
 from chaos.soak.site import Journal, Site
 
 WINDOW_S = 600
 SAMPLE_S = 1.0
 COUNT_FACTOR_MAX = 1.1  # times the first window's count
-RATE_SHARE_MIN = 0.5  # of the first window's rate. The speed of a virtual machine can vary by a fifth.
+TIME_FACTOR_MAX = 2  # The speed of a virtual machine can vary by a fifth.
+COUNTS = (*(f"calls, {name}" for name in ("command", *IN_NODES)), "reads a command", "appends a command")
+WARM_UP = 2500  # After so many commands of a window, the clients and the nodes have cached nearly all accounts.
+# The first window counts only the next 100 seconds, while the indexes have few segments. Merges and rebuilt replicas
+# make that number rise and fall, so the rest of that window may have as many as the last one, which counts throughout.
+FIRST_COMMANDS, LAST_COMMANDS = slice(WARM_UP, WARM_UP + 4000), slice(WARM_UP, None)
 
 
 @dataclass(frozen=True)
@@ -45,48 +50,42 @@ class Window:
     counts: dict[str, float]
 
 
-def measure(deployment: Deployment, seconds: int) -> Window:
-    """Supervise the deployment for a while, and return its figures."""
+def measure(deployment: Deployment, seconds: int, counted: slice) -> Window:
+    """Supervise the deployment for a while, and return its figures. A window too short for `counted` counts all."""
     samples, fixed_work_ms, begun_s = defaultdict(list), [], time.monotonic()
     while (ended_s := time.monotonic()) < begun_s + seconds:
         deployment.supervise()
         for name, pid in deployment.pids.items():
             with suppress(OSError):  # `supervise` reports a process that has just exited.
                 samples[name, pid].append(_sample(pid))
-                for child in map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split()):
-                    samples[f"{name} HTTP", child].append(_sample(child))  # Only nodes have a child.
         fixed_work_ms.append(_fixed_work_ms())
         time.sleep(SAMPLE_S)
-    took_s = [float(took) for at, took in deployment.site.read(Journal.COMMANDS) if begun_s <= float(at) < ended_s]
+    commands = [(float(at), float(took)) for at, took in deployment.site.read(Journal.COMMANDS)]
+    ends_s = [at_s for at_s, _ in commands if begun_s <= at_s < ended_s]
+    took_s = [took_s for at_s, took_s in commands if begun_s <= at_s < ended_s]
     processes = {}
     for (name, pid), rows in samples.items():
-        if rows:
+        if rows and name != "exporter child":  # That is another process in each export.
             memory, descriptors, cpu_s = zip(*rows, strict=True)
             cpu_ms = 1000 * (cpu_s[-1] - cpu_s[0]) / max(1, len(took_s))
             processes[name] = Usage(pid, median(memory) / 1e6, median(descriptors), cpu_ms)
     rate = len(took_s) / (ended_s - begun_s)
-    counts = _counts(deployment.site, begun_s, ended_s, max(1, len(took_s)))
+    counts = _counts(deployment.site, ends_s[counted] or ends_s)
     return Window(seconds, rate, 1000 * median(took_s or [0]), mean(fixed_work_ms), processes, counts)
 
 
-def _counts(site: Site, begun_s: float, ended_s: float, commands: int) -> dict[str, float]:
-    """Return the typical number of Python calls of each kind of work, and the nodes' requests for a command.
+def _counts(site: Site, ends_s: list[float]) -> dict[str, float]:
+    """Return the typical Python calls of each kind of work, and the requests for a command, while these commands ended.
 
-    The calls are those of the window's second half, because a node reads a stream in another way once it has cached it.
+    What is typical is the mean of the cheapest four fifths. It leaves out rare work such as the fold of a whole stream,
+    and unlike a median it does not jump between two equally common values.
     """
-    calls, times = defaultdict(list), Counter()
+    calls, begun_s, ended_s = defaultdict(list), min(ends_s, default=0), max(ends_s, default=0)
     for at, name, count in site.read(Journal.CALLS):
-        times[name] += begun_s <= float(at) < ended_s
-        if (begun_s + ended_s) / 2 <= float(at) < ended_s:
+        if begun_s <= float(at) <= ended_s:
             calls[name].append(int(count))
-    typical = {f"calls, {name}": _interquartile_mean(own) for name, own in calls.items()}
-    return typical | {f"{name}s a command": times[name] / COUNTED_SHARE / commands for name in ("read", "append")}
-
-
-def _interquartile_mean(values: list[int]) -> float:
-    """Return the mean of the middle half. Unlike a median, it does not jump between two equally common values."""
-    quarter = len(values) // 4
-    return mean(sorted(values)[quarter : len(values) - quarter])
+    typical = {f"calls, {name}": mean(sorted(own)[: len(own) - len(own) // 5]) for name, own in calls.items()}
+    return typical | {f"{name}s a command": len(calls[name]) / max(1, len(ends_s)) for name in ("read", "append")}
 
 
 def _fixed_work_ms() -> float:
@@ -105,11 +104,19 @@ def _sample(pid: int) -> tuple[int, int, float]:
 
 def slowdowns(first: Window, last: Window) -> Iterator[str]:
     """Yield what has slowed down. Shorter windows are noisy, so only a halt counts in them."""
-    is_full = first.seconds >= WINDOW_S
-    if last.commands_per_s <= is_full * RATE_SHARE_MIN * first.commands_per_s:
+    if not last.commands_per_s:
+        yield "no command has ended in the last window"
+    if first.seconds < WINDOW_S:
+        return
+    if TIME_FACTOR_MAX * last.commands_per_s <= first.commands_per_s:
         yield "the rate of commands has fallen by half or more"
-    for name, count in first.counts.items():
-        if is_full and last.counts.get(name, 0) > COUNT_FACTOR_MAX * count:
+    if last.command_ms >= TIME_FACTOR_MAX * first.command_ms:
+        yield "the median command takes twice as long or longer"
+    for name in COUNTS:
+        before, after = first.counts.get(name), last.counts.get(name)
+        if not (before and after):
+            yield f"`{name}` was not counted in both windows"
+        elif after > COUNT_FACTOR_MAX * before:
             yield f"`{name}` has risen by more than a tenth"
 
 

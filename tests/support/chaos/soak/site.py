@@ -1,5 +1,6 @@
 """The site: the directory and the addresses that all processes of a soak share, and their journals."""
 
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
@@ -9,6 +10,7 @@ from typing import Any
 import rewind
 
 CALL_S = 60.0
+POLL_S = 0.02
 
 
 class Journal(StrEnum):
@@ -19,8 +21,21 @@ class Journal(StrEnum):
     ACKNOWLEDGED = "acknowledged"  # the kind and the reference of each event that a command has returned
     FORGOTTEN = "forgotten"  # the customers for whom `forget` has returned
     MAILS = "mails"  # the reference and the key of each effect
+    ATTEMPTS = "attempts"  # the stream of each effect that has begun while the mail service was down
+    REMOVED = "removed"  # each event that the bookkeeper is about to truncate or delete; see `history`
+    CLOSINGS = "closings"  # the account and the draft of each round that the bookkeeper has finished
+    EXPORTS = "exports"  # the kind of each export that has succeeded, and the partitions' positions before it
+    FAILURES = "failures"  # when each failed job began and ended, its name, and the words of its error
     FOLLOWED = "followed"  # the stream and the version of each event that came through the gateway
-    STOPPED = "stopped"  # the writers that have ended their load
+    STOPPED = "stopped"  # the programs that have ended their load
+
+
+class Flag(StrEnum):
+    """A file with which the harness tells something to the programs."""
+
+    MAIL_OUTAGE = "mail-outage"
+    LAST_EXPORTS = "last-exports"  # The exporter should stop after one more round.
+    END = "end"  # The load should stop.
 
 
 @dataclass(frozen=True)
@@ -39,11 +54,11 @@ class Site:
         """Connect as the bank."""
         return rewind.connect(credentials=self.credentials("bank"), **options)
 
-    def connect_postgresql(self) -> Any:
-        """Connect to the database of the read models."""
+    def connect_postgresql(self, **options: bool) -> Any:
+        """Connect to the bank's database."""
         import psycopg  # noqa: PLC0415 - the quick tier imports this module, and lacks psycopg
 
-        return psycopg.connect(self.postgresql)
+        return psycopg.connect(self.postgresql, **options)
 
     @property
     def backup_arguments(self) -> list[str]:
@@ -53,11 +68,11 @@ class Site:
     @property
     def is_ending(self) -> bool:
         """Whether the load should stop."""
-        return (self.directory / "end").exists()
+        return self.flag(Flag.END).exists()
 
-    def end(self) -> None:
-        """Ask the writers and the recurring timer to stop."""
-        (self.directory / "end").touch()
+    def flag(self, flag: Flag) -> Path:
+        """Return the file that exists while a flag is set."""
+        return self.directory / f"{flag}.flag"
 
     def write(self, journal: Journal, *words: object) -> None:
         """Append a line in one system call, so that a kill leaves no half."""
@@ -69,3 +84,16 @@ class Site:
         with (self.directory / f"{journal}.journal").open("a+") as file:
             file.seek(0)
             yield from (tuple(line.split()) for line in file if line.endswith("\n"))
+
+    def follow(self, journal: Journal) -> Iterator[tuple[str, ...]]:
+        """Yield the words of each line, and wait for further lines for ever."""
+        with (self.directory / f"{journal}.journal").open("a+") as file:
+            file.seek(0)
+            line = ""
+            while True:
+                line += file.readline()
+                if line.endswith("\n"):
+                    yield tuple(line.split())
+                    line = ""
+                else:
+                    time.sleep(POLL_S)

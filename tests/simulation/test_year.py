@@ -37,7 +37,7 @@ FEW_NAMES = {"BootstrapRecord.nodes", "ControlPartition._proposed_name", "GroupT
 class Period(NamedTuple):
     items: dict[str, int]  # of the oldest node
     owners: set[str]  # where any node names something that left in an earlier period
-    calls: int  # of a command's read
+    calls: dict[bool, int]  # of a command's read, by whether the node has the stream cached
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +51,8 @@ def periods():
             items = Census(oldest.node).items
             items["the node's stored records"] = len(list(oldest.engine.scan(NODE, b"", b"\xff")))
             owners = Census([host.node for host in year.hosts]).owners_of(departed)
-            found.append(Period(items, owners, year.calls_of_a_read()))
+            calls = {each: year.calls_of_a_read(is_cached=each) for each in (True, False)}
+            found.append(Period(items, owners, calls))
             departed = set(year.departed)
     assert oldest.starts == 1
     return found
@@ -75,7 +76,8 @@ def test_no_other_table_names_a_node_context_or_group_that_has_left(periods):
     assert owners - BOUNDED - FEW_NAMES == REMOVED_NODES
 
 
-def test_a_commands_read_of_an_old_stream_costs_at_most_a_tenth_more_than_at_the_start(periods):
-    calls = [each.calls for each in periods]
+@pytest.mark.parametrize("is_cached", [True, False])
+def test_a_commands_read_of_an_old_stream_costs_at_most_a_tenth_more_than_at_the_start(periods, is_cached):
+    calls = [each.calls[is_cached] for each in periods]
 
     assert max(calls) <= 1.1 * max(calls[:2])

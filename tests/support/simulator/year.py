@@ -37,7 +37,6 @@ PERIODS = 20
 PERIOD_US = 365 * DAY_US // PERIODS
 POLL_US = 250_000  # A status is too slow to be built more often.
 REPORTS_US = 1_500_000  # By then each node has the others' clocks.
-ACCOUNT = "account"  # a stream that lives all year
 
 
 class Year(SmallWorld):
@@ -63,13 +62,17 @@ class Year(SmallWorld):
         self._skip(second_us)
         self._skip(PERIOD_US - first_us - second_us)
 
-    def calls_of_a_read(self) -> int:
-        """Add to `ACCOUNT`, and return the calls with which its leader then serves a command that has it cached."""
+    def calls_of_a_read(self, *, is_cached: bool) -> int:
+        """Add to a stream that lives all year, and return the calls with which its leader serves a command's read.
+
+        A node reads in another way if the stream `is_cached` there.
+        """
+        stream = "cached" if is_cached else "uncached"
         calls, serve, counts = self.clients[0].calls, ReadReplies.serve, []
-        partition = calls.partition_of(ACCOUNT)
+        partition = calls.partition_of(stream)
 
         def read(after: int | None) -> None:
-            self._ask(ReadStream, partition, calls.origin.context, ACCOUNT, after, *limits)
+            self._ask(ReadStream, partition, calls.origin.context, stream, after, *limits)
 
         def counted(*arguments: Any) -> None:
             with counting_calls() as made:
@@ -77,11 +80,12 @@ class Year(SmallWorld):
             counts.append(len(made))
 
         limits = CHUNK_EVENTS_MAX, CHUNK_BYTES_MAX, False, True, 0
-        version = self._call(calls.append(ACCOUNT, [NewEvent("Moved", b"{}") for _ in range(3)], ANY, None)).version
+        version = self._call(calls.append(stream, [NewEvent("Moved", b"{}") for _ in range(3)], ANY, None)).version
         replica = self.leads(partition).node.state.replicas[partition]
         index = replica.raft.commit
         self.until(lambda: replica.checkpointed >= index)  # Until then, the read would find its events in memory.
-        read(None)
+        if is_cached:
+            read(None)
         with patch.object(ReadReplies, "serve", counted):
             read(version - 2)
         return counts[-1]

@@ -12,7 +12,7 @@ With a share of 20 %, where `S` is a slice and `c` is work for a client:
     quiet    SSSSSSc....SSSSSSS
 
 Spare time is left unused if the operator has lowered the share, or if using it would delay clients after all: because
-the slices are long, as on a slow disk, or because they fill a disk or a link that appends need too.
+the slices are long, as on a slow disk, or because they fill a disk or a link that requests need too.
 """
 
 from rewind_cluster.settings import Settings
@@ -26,10 +26,12 @@ DEFAULT_SHARE = Settings().copy_share
 IDLE_US_MIN = 2000  # A client that sends one request after the other leaves shorter gaps than this.
 SPARE_COST_US_MAX = 5000  # A request waits for half a slice on average, and this is about what an append takes.
 
-SLOWDOWN_FACTOR = 2  # Appends count as delayed if they take so many times as long as usual,
+SLOWDOWN_FACTOR = 2  # Requests count as delayed if they take so many times as long as usual,
 SLOWDOWN_S = 0.001  # and this much more, which the scheduler alone can cause.
-SLOW_POLLS_MAX = 5  # So many more polls must have seen delayed appends than usual ones, which no single stall causes.
+SLOW_POLLS_MAX = 5  # So many more polls must have seen delayed requests than usual, which no single stall causes.
 BACKOFF_US = 10_000_000  # Spare time is then left unused for twenty times as long as those polls have taken.
+RELAPSE_US = 2_500_000  # If the delays are back so soon after a backoff, the next one is twice as long,
+BACKOFF_US_MAX = 16 * BACKOFF_US  # up to this, so that less than 1 % of the requests are delayed.
 MEDIAN_STEP = 1.1  # Each sample moves the estimate of the median towards itself by this factor.
 
 
@@ -40,6 +42,7 @@ class DutyCycle:
         self.may_use_spare_time = True
         self._share_us = now_us  # when the share allows the next slice
         self._pause_us: int | None = None  # how long a gap must be to count as spare time; None if none does
+        self._spare_us = now_us  # no spare time is used before this, after a slice that was longer than its charge
         self._served_us = now_us - QUIET_US
         self._average_turn_us = 0  # the average duration of a turn without a slice
         self._average_cost_us = 0
@@ -48,7 +51,7 @@ class DutyCycle:
         """Return when the next slice is allowed. `request_us` is when the node last worked on a client's request."""
         if self._pause_us is None or not self.may_use_spare_time:
             return self._share_us
-        return min(self._share_us, request_us + self._pause_us)
+        return min(self._share_us, max(self._spare_us, request_us + self._pause_us))
 
     def record_client_work(self, now_us: int) -> None:
         """Record that clients have read or written since the last poll."""
@@ -64,7 +67,10 @@ class DutyCycle:
 
     def record_slice_turn(self, began_us: int, turn_us: int, percent: int) -> None:
         """Record a turn with a slice, whose cost is the time beyond an average turn, at least a quarter of the turn."""
-        cost_us = min(max(turn_us - self._average_turn_us, turn_us // 4), COST_US_MAX)
+        cost_us = max(turn_us - self._average_turn_us, turn_us // 4)
+        if cost_us > COST_US_MAX:
+            self._spare_us = began_us + min(cost_us * 100 // percent, BACKOFF_US)
+            cost_us = COST_US_MAX
         self._average_cost_us += (cost_us - self._average_cost_us) // SMOOTHING
         is_harmless = percent >= DEFAULT_SHARE and self._average_cost_us <= SPARE_COST_US_MAX
         self._pause_us = max(IDLE_US_MIN, cost_us * (100 - percent) // percent) if is_harmless else None
@@ -72,18 +78,18 @@ class DutyCycle:
             self._share_us = began_us + cost_us * 100 // percent
 
 
-class AppendSlowdown:
-    """Whether appends take much longer while spare time is used, because they share a disk or a link with slices."""
+class Slowdown:
+    """Whether requests take much longer while spare time is used, because they share a disk or a link with slices."""
 
     def __init__(self, latencies: Histogram) -> None:
         self._latencies = latencies
         self._count, self._sum_s = 0, 0.0  # of `latencies` at the last poll
         self._usual_s = 0.0  # the median without the use of spare time, or 0 if that is unknown
         self._slow_polls = 0
-        self._backoff_until_us = 0
+        self._backoff_us = self._backoff_until_us = 0
 
     def poll(self, now_us: int, *, has_sliced: bool) -> bool:
-        """Look at the appends since the last poll, and return whether spare time must be left unused."""
+        """Look at the requests since the last poll, and return whether spare time must be left unused."""
         count, sum_s = sum(self._latencies.counts), self._latencies.sum
         if count > self._count:
             mean_s = (sum_s - self._sum_s) / (count - self._count)
@@ -99,4 +105,6 @@ class AppendSlowdown:
         is_slow = mean_s > SLOWDOWN_FACTOR * self._usual_s + SLOWDOWN_S
         self._slow_polls = max(0, self._slow_polls + (1 if is_slow else -1))
         if self._slow_polls == SLOW_POLLS_MAX:
-            self._slow_polls, self._backoff_until_us = 0, now_us + BACKOFF_US
+            is_relapse = self._backoff_us and now_us - self._backoff_until_us < RELAPSE_US
+            self._backoff_us = min(2 * self._backoff_us, BACKOFF_US_MAX) if is_relapse else BACKOFF_US
+            self._slow_polls, self._backoff_until_us = 0, now_us + self._backoff_us

@@ -1,19 +1,23 @@
 """The pace of background work, on a model of a node's loop that serves one client."""
 
+from itertools import count
 from statistics import mean
 
 import pytest
 
 from rewind_node.base.metrics import Histogram
-from rewind_node.maintenance.pacing import BACKOFF_US, SLOW_POLLS_MAX, AppendSlowdown, DutyCycle
+from rewind_node.maintenance.pacing import BACKOFF_US, SLOW_POLLS_MAX, DutyCycle, Slowdown
 
 REQUEST_US = 200
 POLL_US = 100_000
 
 
-def serve(slice_us, think_us, *, percent=20, uses_spare_time=True):
-    """Return the slices' share of ten seconds, and the client's mean wait. It thinks between its requests."""
-    cycle, waits = DutyCycle(0), []
+def serve(slice_us, think_us, *, percent=20, uses_spare_time=True, stall_us=0):
+    """Return the slices' share of ten seconds, and the client's mean wait. It thinks between its requests.
+
+    Every fiftieth slice takes `stall_us` longer.
+    """
+    cycle, waits, numbers = DutyCycle(0), [], count(1)
     cycle.may_use_spare_time = uses_spare_time
     now_us = arrival_us = request_us = sliced_us = 0
     while now_us < 10_000_000:
@@ -23,8 +27,9 @@ def serve(slice_us, think_us, *, percent=20, uses_spare_time=True):
             now_us += REQUEST_US
             arrival_us = now_us + think_us + len(waits) * 7919 % think_us // 2
         if now_us >= cycle.next_us(request_us):
-            cycle.record_slice_turn(now_us, slice_us, percent)
-            now_us, sliced_us = now_us + slice_us, sliced_us + slice_us
+            turn_us = slice_us + stall_us * (next(numbers) % 50 == 0)
+            cycle.record_slice_turn(now_us, turn_us, percent)
+            now_us, sliced_us = now_us + turn_us, sliced_us + turn_us
         else:
             now_us = min(arrival_us, cycle.next_us(request_us))
     return sliced_us / now_us, mean(waits)
@@ -49,6 +54,22 @@ def test_spare_time_changes_nothing(slice_us, think_us, percent):
     assert share == pytest.approx(percent / 100, rel=0.1)
 
 
+def test_a_disk_that_stalls_now_and_then_delays_requests_no_more_than_within_the_share():
+    share, wait_us = serve(1000, 50_000, stall_us=200_000)
+
+    assert (share, wait_us) == pytest.approx(serve(1000, 50_000, stall_us=200_000, uses_spare_time=False), 0.1)
+
+
+def test_spare_time_is_used_again_soon_after_the_process_has_stood_still():
+    cycle, woke_us = DutyCycle(0), 3_600_000_000
+    cycle.record_slice_turn(0, woke_us, 20)
+    cycle.record_client_work(woke_us)
+    for _ in range(10):
+        cycle.record_slice_turn(woke_us, 1000, 20)
+
+    assert cycle.next_us(request_us=0) <= woke_us
+
+
 def test_what_a_turn_usually_takes_is_not_charged_to_its_slice():
     cycle = DutyCycle(0)
     cycle.record_client_work(0)
@@ -63,7 +84,7 @@ def test_what_a_turn_usually_takes_is_not_charged_to_its_slice():
 class Appends:
     def __init__(self):
         self.now_us, self._latencies = 0, Histogram()
-        self._slowdown = AppendSlowdown(self._latencies)
+        self._slowdown = Slowdown(self._latencies)
 
     def polls(self, *latencies_ms, has_sliced=True):
         """Return for each poll, after one append with that latency, whether spare time must be left unused."""
@@ -92,3 +113,15 @@ def test_a_latency_that_background_work_does_not_cause_ends_the_use_of_spare_tim
     verdicts = appends.polls(*[30] * 1000)
 
     assert sum(verdicts) == BACKOFF_US // POLL_US
+
+
+def test_a_slowdown_that_returns_after_each_backoff_delays_few_requests_and_its_end_is_noticed():
+    appends, verdicts = Appends(), [False]
+    appends.polls(*[2] * 20, has_sliced=False)
+
+    for _ in range(6000):
+        verdicts += appends.polls(2 if verdicts[-1] else 50)
+
+    assert verdicts.count(False) < len(verdicts) / 100
+    assert not any(appends.polls(*[2] * 2000)[-100:])
+    assert sum(appends.polls(*[50] * SLOW_POLLS_MAX, *[2] * 1000)) == BACKOFF_US // POLL_US

@@ -4,11 +4,14 @@ from dataclasses import replace
 from itertools import count
 
 import pytest
+from node_cores.cluster import DEFAULT
 
 from rewind_cluster.control_records import PlacementChange
 from rewind_cluster.names import CONTROL
+from rewind_cluster.protocol.client_messages import ReadStream
+from rewind_cluster.protocol.ranges import Subscribe
 from rewind_cluster.raft.options import RaftOptions
-from rewind_node.maintenance.pacing import BUSY_US
+from rewind_node.maintenance.pacing import BUSY_US, SLOW_POLLS_MAX
 from rewind_node.maintenance.throttle import BackgroundThrottle
 from rewind_node.placement import replica_lifecycle
 from rewind_node.storage.base.layout import PIECES
@@ -26,7 +29,7 @@ class Move:
         self._client = cluster.client()
         for host in cluster.hosts:
             self._client.hello(host)
-        self._streams = {cluster.partition_of(f"order-{number}"): f"order-{number}" for number in range(20)}
+        self.streams = {cluster.partition_of(f"order-{number}"): f"order-{number}" for number in range(20)}
         self.sender, self.receiver = cluster.await_leader(1), cluster.hosts[3]
         self.slow = None  # the host whose slices take time
         self.source = self.sender.state.replicas[1]
@@ -35,7 +38,7 @@ class Move:
             self.append(1, EVENT_BYTES)
 
     def append(self, partition, size=10):
-        self._client.append(self._streams[partition], self._named(str(next(self._numbers)).ljust(size)))
+        self._client.append(self.streams[partition], self._named(str(next(self._numbers)).ljust(size)))
 
     def begin(self, slow, percent=20):
         self.slow = getattr(self, slow)
@@ -152,3 +155,59 @@ def test_a_replica_is_deleted_within_the_share_or_else_a_slice_each_turn(move, m
     slices = EVENTS * EVENT_BYTES / replica_lifecycle.SLICE_BYTES
     each_us = (move.cluster.now_us - began_us) / slices
     assert each_us == pytest.approx(5 * SLICE_US if busy else 1000, rel=0.15)
+
+
+class EndlessJob:
+    """Background work that always has a slice, and counts them."""
+
+    needs_commit, is_active, is_due, slices = False, True, True, 0
+
+    def work(self, *, wait):
+        self.slices += not wait
+        return not wait
+
+
+@pytest.fixture
+def job(move):
+    """Give an endless job to the leader of partition 1, which has served a client just now."""
+    job, move.slow = EndlessJob(), move.sender
+    move.sender.core.throttle._jobs = [job]
+    move.serve_until(lambda: job.slices)
+    return job
+
+
+def share_until(move, job, condition):
+    began_us, slices = move.cluster.now_us, job.slices
+    move.cluster.until(condition)
+    return (job.slices - slices) * SLICE_US / (move.cluster.now_us - began_us)
+
+
+@pytest.mark.parametrize("kind", ["reads", "subscriptions"])
+def test_a_node_that_still_answers_earlier_requests_has_no_spare_time(move, job, kind):
+    cluster, host = move.cluster, move.sender
+    clients = [cluster.client(f"reader-{number}") for number in range(60)]
+    for client in clients:
+        client.hello(host)
+    move.append(1)
+    read = ReadStream(1, 1, DEFAULT, move.streams[1], 0, 1000, 1 << 20, False, False, 0, clients[0].deadline_us)
+
+    for client in clients:
+        client.send(host, read if kind == "reads" else Subscribe(1, 1, DEFAULT, 0, None, "", 1 << 20))
+    cluster.turns(2)
+
+    assert share_until(move, job, lambda: not host.state.read_backlog and not host.core.subscriptions.waiting) < 0.3
+
+
+@pytest.mark.parametrize("latencies", ["append_seconds", "read_seconds"])
+def test_a_node_whose_requests_become_slow_gives_only_the_share(move, job, latencies):
+    def share_of_a_poll():
+        move.append(1)
+        end_us = move.cluster.now_us + 100_000
+        return share_until(move, job, lambda: move.cluster.now_us >= end_us)
+
+    assert share_of_a_poll() > 1  # A turn takes a millisecond here, whatever its slice is charged.
+    for _ in range(SLOW_POLLS_MAX + 2):
+        getattr(move.sender.state.metrics, latencies).observe(0.1)
+        share_of_a_poll()
+
+    assert share_of_a_poll() == pytest.approx(0.2, abs=0.03)

@@ -182,7 +182,7 @@ def share_until(move, job, condition):
     return (job.slices - slices) * SLICE_US / (move.cluster.now_us - began_us)
 
 
-@pytest.mark.parametrize("kind", ["reads", "subscriptions"])
+@pytest.mark.parametrize("kind", ["reads", "subscriptions", "subscriptions without a match"])
 def test_a_node_that_still_answers_earlier_requests_has_no_spare_time(move, job, kind):
     cluster, host = move.cluster, move.sender
     clients = [cluster.client(f"reader-{number}") for number in range(60)]
@@ -190,9 +190,10 @@ def test_a_node_that_still_answers_earlier_requests_has_no_spare_time(move, job,
         client.hello(host)
     move.append(1)
     read = ReadStream(1, 1, DEFAULT, move.streams[1], 0, 1000, 1 << 20, False, False, 0, clients[0].deadline_us)
+    subscribe = Subscribe(1, 1, DEFAULT, 0, None if kind == "subscriptions" else ["Other"], "", 1 << 20)
 
     for client in clients:
-        client.send(host, read if kind == "reads" else Subscribe(1, 1, DEFAULT, 0, None, "", 1 << 20))
+        client.send(host, read if kind == "reads" else subscribe)
     cluster.turns(2)
 
     assert share_until(move, job, lambda: not host.state.read_backlog and not host.core.subscriptions.waiting) < 0.3

@@ -314,6 +314,7 @@ class Subscriptions:
             if self._live:
                 self._serve_queue(self._live, LIVE_COST_MAX)
             if self._catching_up:
+                self._state.request_us = self._state.now_us  # A filter may leave nothing to send, but this is work.
                 self._serve_queue(self._catching_up, PAST_COST_MAX)
             self._last_read = None
 

@@ -16,7 +16,7 @@ from rewind_cluster.records import RecordBatch
 from rewind_node.partition.indexes import stream_index
 from rewind_node.partition.indexes.stream_index import ROWS_AT_ONCE, VERSION_MAX, StreamIndex
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.index import segment_tree, segments, stream_blocks
+from rewind_node.storage.index import merge_scheduler, segments, stream_blocks
 from rewind_node.storage.log.store import Store, StreamRow
 
 STEPS = 60
@@ -80,7 +80,7 @@ class IndexModel(RuleBasedStateMachine):
     @rule(times=st.integers(1, 60))
     def merge(self, times: int) -> None:
         for _ in range(times):
-            self.index.segments.merge(20)
+            self.index.segments.merges.work(20)
 
     @rule()
     def commit(self) -> None:
@@ -134,8 +134,8 @@ def test_an_index_of_streams_behaves_like_a_dictionary_whatever_is_merged_or_los
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(stream_blocks, "VALUE_BYTES_MAX", 400)
-    monkeypatch.setattr(segment_tree, "MERGED_AT_ONCE", 3)
-    monkeypatch.setattr(segment_tree, "SEGMENT_ROWS_MAX", 200)
+    monkeypatch.setattr(merge_scheduler, "MERGED_AT_ONCE", 3)
+    monkeypatch.setattr(merge_scheduler, "SEGMENT_ROWS_MAX", 200)
     monkeypatch.setattr(segments, "MERGE_BUFFER_ROWS", 5)
     monkeypatch.setattr(stream_index, "ROWS_AT_ONCE", 7)
 
@@ -143,14 +143,14 @@ def test_an_index_of_streams_behaves_like_a_dictionary_whatever_is_merged_or_los
 
 
 def merge(index: StreamIndex) -> None:
-    while index.segments.needs_merge:
-        index.segments.merge(100)
+    while index.segments.merges.has_work:
+        index.segments.merges.work(100)
 
 
 def test_a_stream_that_restarts_at_version_1_is_corrupt_when_its_rows_are_merged() -> None:
     store = Store(MemoryEngine())
     index = StreamIndex(1, store, 0)
-    for number in range(1, segment_tree.MERGED_AT_ONCE + 1):
+    for number in range(1, merge_scheduler.MERGED_AT_ONCE + 1):
         streams = ["s", "t"] if number in (1, 4) else [f"other-{number}"]
         index.add(1, RecordBatch(1, number, 1, 0, streams, [1] * len(streams), None, None), number, 5, 50)
         index.freeze()

@@ -34,7 +34,7 @@ from rewind_node.partition.deletion.compaction import Compaction
 from rewind_node.partition.indexes.deletion_table import DeletionTable
 from rewind_node.partition.reads import chunks
 from rewind_node.partition.reads.range_reader import RangeReader
-from rewind_node.storage.index.segment_tree import StreamSegments
+from rewind_node.storage.index.merge_scheduler import MergeScheduler
 
 
 def write(at_s: float, *streams: str) -> tuple[float, str, dict[str, Any]]:
@@ -102,9 +102,9 @@ MERGES_PLANT = Plant(
     (),
     (
         Change(
-            StreamSegments._keys_in_merges,
+            MergeScheduler._keys_in_merges,
             """
-            - return {segment.key for _, merge in self._merges for segment in merge.inputs}
+            - return {segment.key for _, merge in self._running for segment in merge.inputs}
             + return set()
             """,
         ),

@@ -22,8 +22,8 @@ DELETED_CONTEXTS = {
     "DeletedContexts._watermarks",
     "DeletionTable.checkpointed_watermarks",
     "DeletionTable.contexts",
+    "MergeScheduler._expired",
     "PositionIndex.known_heads",
-    "StreamSegments._expired",
     "TagIndex.starts",
 }
 SESSIONS = {"Session.runs", "SessionTable._sessions", "SnapshotState._owners"}

@@ -19,7 +19,7 @@ from rewind_node.partition import repair, replica
 from rewind_node.partition.applied import applying
 from rewind_node.state import catch_up
 from rewind_node.storage.base.layout import STREAMS
-from rewind_node.storage.index.segment_tree import MERGED_AT_ONCE
+from rewind_node.storage.index.merge_scheduler import MERGED_AT_ONCE
 from rewind_node.storage.log.stored_terms import StoredTerms
 
 BATCH = 250  # appends, each to a new stream

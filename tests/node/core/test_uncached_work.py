@@ -133,7 +133,7 @@ def test_uncached_segments_are_merged_and_deleted(lab):
         store_all(lab)
     eviction = Eviction(lab.follower, layout.STREAMS)
 
-    lab.cluster.until(lambda: not segments.needs_merge)
+    lab.cluster.until(lambda: not segments.merges.has_work)
 
     assert lab.follower.engine.count(layout.STREAMS) == 8 * len(STREAMS)
     assert_fetched(eviction, 7 * len(STREAMS))

@@ -215,7 +215,7 @@ def test_a_merge_without_room_is_a_note_on_every_node_and_all_is_still_well(clus
     waiting, other, _ = cluster.hosts
     cluster.until(lambda: status(other.state)["well"])
 
-    waiting.state.replicas[1].index.streams.segments.postponed[1] = 1 << 63
+    waiting.state.replicas[1].index.merges.postponed[1] = 1 << 63
 
     cluster.until(lambda: any("no room to merge the index on n1" in each for each in status(other.state)["notes"]))
     assert status(other.state)["well"]

@@ -142,7 +142,7 @@ class Partition:
             lambda: self.expire(random.choice((0, 100, 200, 300))): 1,
             self.index.begin_checkpoint: 25,
             lambda: self.index.write_checkpoint(random.choice((1, MUCH, MUCH))): 25,
-            lambda: self.index.streams.segments.merge(random.choice((10, MUCH))): 8,
+            lambda: self.index.merges.work(random.choice((10, MUCH))): 8,
             self.restart: 3,
             self.compact: 2,
             self.rebuild: 0.5,
@@ -248,7 +248,7 @@ def test_types_stay_indexed_when_the_first_tagged_event_has_expired_and_its_segm
     partition.expire(20)
 
     partition.checkpoint()
-    partition.index.streams.segments.merge(MUCH)
+    partition.index.merges.work(MUCH)
     partition.restart()
 
     assert partition.index.tags.starts == {1: 1}

@@ -17,8 +17,8 @@ from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.names import CONTROL
 from rewind_node.storage.base import layout
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
+from rewind_node.storage.index.merge_scheduler import MERGED_AT_ONCE
 from rewind_node.storage.index.segment_catalogue import Catalogue
-from rewind_node.storage.index.segment_tree import MERGED_AT_ONCE
 from rewind_node.storage.index.segments import Segment
 from rewind_node.storage.index.stream_blocks import StreamFilter
 from rewind_node.storage.log.store import Store

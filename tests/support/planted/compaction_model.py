@@ -37,7 +37,7 @@ from rewind_node.partition.repair import Repair, RepairPhase
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.disk_reserve import UNLIMITED, DiskSpace
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.index import segment_tree
+from rewind_node.storage.index import merge_scheduler
 from rewind_node.storage.log.compaction_progress import PassId, put_progress, read_progress
 from rewind_node.storage.log.store import ReplicaState, Store
 
@@ -49,8 +49,8 @@ NO_LIMITS = Limits(1 << 30, 1 << 30, 1 << 40)
 SMALL_LIMITS = (
     (snapshots, "PART_BYTES", 150),
     (sessions, "SESSIONS_MAX", 3),
-    (segment_tree, "MERGED_AT_ONCE", 2),
-    (segment_tree, "SEGMENT_ROWS_MAX", 40),
+    (merge_scheduler, "MERGED_AT_ONCE", 2),
+    (merge_scheduler, "SEGMENT_ROWS_MAX", 40),
     (compaction, "PROGRESS_BYTES", 1000),
     (compaction, "SLICE_BYTES", 3 * compaction.ENTRY_COST_BYTES),
     (compaction, "ROWS_AT_ONCE", 2),
@@ -261,7 +261,7 @@ class ModelReplica:
             self._put_state(applied=self.index.checkpointed)
         else:
             self.index.begin_checkpoint()
-        self.index.streams.segments.merge(1000)
+        self.index.merges.work(1000)
 
     def compact(self) -> None:
         """Do a slice of compaction, if one is possible."""

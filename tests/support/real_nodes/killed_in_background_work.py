@@ -12,7 +12,7 @@ from rewind_node import __main__ as program
 from rewind_node import loop
 from rewind_node.partition import data_partition
 from rewind_node.partition.deletion import compaction
-from rewind_node.storage.index import segment_tree, segments
+from rewind_node.storage.index import merge_scheduler, segments
 
 MOMENT = sys.argv.pop(1)
 turn, work, walk = loop.turn, segments.Merge.work, compaction.Compaction._walk
@@ -33,7 +33,7 @@ def logged_walk(self, compacted):
 def watched_turn(node, *arguments):
     turn(node, *arguments)
     replica, running = node.state.replicas.get(1), node.compactor._running.get(1)
-    is_merging = replica is not None and len(replica.index.streams.segments._merges) > 1
+    is_merging = replica is not None and len(replica.index.merges._running) > 1
     if {"merge": is_merging, "pass": running and running.compaction.resume_index > 20, "never": False}[MOMENT]:
         node.state.store.commit()
         os.kill(os.getpid(), signal.SIGKILL)
@@ -41,7 +41,7 @@ def watched_turn(node, *arguments):
 
 if __name__ == "__main__":
     data_partition.CHECKPOINT_INTERVAL_US = 100_000
-    segment_tree.MERGED_AT_ONCE, segment_tree.SEGMENT_ROWS_MAX = 2, 20_000
+    merge_scheduler.MERGED_AT_ONCE, merge_scheduler.SEGMENT_ROWS_MAX = 2, 20_000
     compaction.SLICE_BYTES, compaction.PROGRESS_BYTES = compaction.ENTRY_COST_BYTES, 1
     compaction.Compaction._walk, loop.turn = logged_walk, watched_turn
     if MOMENT == "merge":

@@ -29,7 +29,7 @@ from rewind_cluster.records import RecordBatch, pack_run, pack_session
 from rewind_cluster.tags import join_tags
 from rewind_node.partition.applied.applying import CHECKPOINT_ROWS, EventIndex
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
-from rewind_node.storage.index.segment_tree import MERGED_AT_ONCE
+from rewind_node.storage.index.merge_scheduler import MERGED_AT_ONCE
 from rewind_node.storage.log.store import Store
 from stores.large.events import content
 from stores.large.filling import COMMIT_EVENTS, CONTEXT, bootstrap, copy_database

@@ -75,12 +75,12 @@ class _Probe:
         sample.memory_bytes = 1024 * int(Path("/proc/self/status").read_text().split("RssAnon:")[1].split()[0])
         sample.scrub_ended_s = state.metrics.scrub_ended_s
         for replica in (each for each in state.replicas.values() if isinstance(each, DataPartition)):
-            tree = replica.index.streams.segments
-            segments = [each for of_context in tree._catalogue.segments.values() for each in of_context]
+            merges = replica.index.merges
+            segments = [each for of_context in merges._catalogue.segments.values() for each in of_context]
             sample.rows += sum(each.row_count for each in segments)
             sample.segments += len(segments)
-            sample.merging_rows += sum(each.row_count for _, merge in tree._merges for each in merge.inputs)
-            sample.has_index_work |= tree.needs_merge
+            sample.merging_rows += sum(each.row_count for _, merge in merges._running for each in merge.inputs)
+            sample.has_index_work |= merges.has_work
             sample.compacted[replica.partition] = replica.compacted
         with self._directory.with_suffix(".probe").open("ab") as file:
             file.write(msgspec.json.encode(sample) + b"\n")

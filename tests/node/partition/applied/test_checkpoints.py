@@ -5,8 +5,8 @@ import pytest
 from rewind_cluster.records import RecordBatch
 from rewind_node.partition.applied.applying import CHECKPOINT_ROWS_MIN, SLICE_ROWS, EventIndex
 from rewind_node.storage.engine.memory_engine import MemoryEngine
+from rewind_node.storage.index.merge_scheduler import MERGED_AT_ONCE
 from rewind_node.storage.index.segment_catalogue import Catalogue
-from rewind_node.storage.index.segment_tree import MERGED_AT_ONCE
 from rewind_node.storage.log.store import Store
 
 MANY_PARTITIONS = 1_000  # of one node: then each one's checkpoints are as small as they get
@@ -87,7 +87,7 @@ def test_compaction_finishes_when_the_load_ends() -> None:
         load.turn(2 * CHECKPOINT_ROWS_MIN)
 
     idle = 0
-    while (load.index.checkpointing or load.index.streams.segments.needs_merge) and idle < IDLE_TURNS_MAX:
+    while (load.index.checkpointing or load.index.merges.has_work) and idle < IDLE_TURNS_MAX:
         load.turn(0)
         idle += 1
 

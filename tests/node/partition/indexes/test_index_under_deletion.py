@@ -27,7 +27,7 @@ from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.reads.stream_reader import StreamReader
 from rewind_node.storage.base import layout
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.index import segment_tree, stream_blocks
+from rewind_node.storage.index import merge_scheduler, stream_blocks
 from rewind_node.storage.index.segment_tree import StreamSegments
 from rewind_node.storage.index.stream_blocks import StreamFilter
 from rewind_node.storage.log.store import Store
@@ -79,7 +79,7 @@ class Partition:
     def checkpoint(self) -> None:
         self.index.begin_checkpoint()
         self.index.write_checkpoint(LARGE)
-        self.index.streams.segments.merge(LARGE)
+        self.index.merges.work(LARGE)
 
     def restart(self) -> None:
         self.index = EventIndex(1, self.store, self.index.checkpointed, cache=StreamCache(self.cache_bytes_max))
@@ -95,7 +95,7 @@ class Partition:
             lambda: self.expire(random.choice((0, 3, 10, 60))),
             self.index.begin_checkpoint,
             lambda: self.index.write_checkpoint(random.choice((1, LARGE, LARGE))),
-            lambda: self.index.streams.segments.merge(random.choice((10, LARGE))),
+            lambda: self.index.merges.work(random.choice((10, LARGE))),
             self.restart,
         ]
         random.choices(actions, (30, 10, 3, 25, 25, 6, 2))[0]()
@@ -150,7 +150,7 @@ def run_randomly(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(scaled(6)))
 def test_readers_see_what_the_model_has(seed: int, monkeypatch) -> None:
     if seed % 3 == 2:  # Segments are many, and their filters rule out no stream.
-        monkeypatch.setattr(segment_tree, "MERGED_AT_ONCE", 20)
+        monkeypatch.setattr(merge_scheduler, "MERGED_AT_ONCE", 20)
         monkeypatch.setattr(StreamFilter, "add", lambda each, _: each.words.__setitem__(0, layout.U64_MAX))
         monkeypatch.setattr(stream_blocks, "FILTER_BITS_PER_ROW", 0)
 

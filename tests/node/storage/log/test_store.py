@@ -236,7 +236,7 @@ def test_indexes_are_dropped_in_slices_with_the_applied_mark_gone_first(machine:
         slices += 1
     assert slices > 2
     assert segments_of(restarted).names(1, "", None, 10) == []
-    assert not segments_of(restarted).needs_merge
+    assert not segments_of(restarted).merges.has_work
     assert not restarted.position_head(1, 1)
     assert (list(restarted.session_runs(1)), list(restarted.groups(1))) == ([], [])
     assert restarted.last_index(1) == 1

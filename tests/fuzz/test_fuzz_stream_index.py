@@ -13,8 +13,9 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.feature_levels import COMPACT_ROWS
 from rewind_cluster.names import checksums_of
 from rewind_cluster.records import RecordBatch
-from rewind_node.partition.indexes import stream_index
-from rewind_node.partition.indexes.stream_index import ROWS_AT_ONCE, VERSION_MAX, StreamIndex
+from rewind_node.partition.indexes import checkpoint_writer
+from rewind_node.partition.indexes.checkpoint_writer import ROWS_AT_ONCE
+from rewind_node.partition.indexes.stream_index import VERSION_MAX, StreamIndex
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.index import merge_scheduler, segments, stream_blocks
 from rewind_node.storage.log.store import Store, StreamRow
@@ -137,7 +138,7 @@ def test_an_index_of_streams_behaves_like_a_dictionary_whatever_is_merged_or_los
     monkeypatch.setattr(merge_scheduler, "MERGED_AT_ONCE", 3)
     monkeypatch.setattr(merge_scheduler, "SEGMENT_ROWS_MAX", 200)
     monkeypatch.setattr(segments, "MERGE_BUFFER_ROWS", 5)
-    monkeypatch.setattr(stream_index, "ROWS_AT_ONCE", 7)
+    monkeypatch.setattr(checkpoint_writer, "ROWS_AT_ONCE", 7)
 
     run_state_machine_as_test(IndexModel, settings=settings(search(60), stateful_step_count=STEPS))
 

@@ -116,7 +116,7 @@ class SteadyAppender(Appender):
         own_slot = checksum % SLOTS if are_plain_names(streams) else slot(check_stream_name(stream))
         if (self._map.partition_of_slot(own_slot) if owner is None else owner) != self._partition:
             return None
-        known = self._index.streams.known_head(context.number, stream, checksum)
+        known = self._index.streams.head_from_memory(context.number, stream, checksum)
         if known is not None and context.number not in self._watermarks:
             return known
         version = self._cache.attempt(send_epoch, self._uncommitted.applied_head, context.number, stream, urgent=True)

@@ -126,7 +126,7 @@ class UncommittedState:
     def _head_after_watermark(self, context: int, stream: str) -> int:
         if context not in self.watermarks:
             return self._index.streams.head(context, stream)
-        return self._index.streams.head_after(context, stream, self.watermarks[context].index)
+        return self._index.streams.head_after_expiry(context, stream, self.watermarks[context].index)
 
     def _has_expired(self, entry: Entry) -> bool:
         return entry.context in self.watermarks and entry.index <= self.watermarks[entry.context].index

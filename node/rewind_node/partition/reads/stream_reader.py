@@ -343,7 +343,7 @@ class StreamReader:
         found = index.cache.streams.get(key)
         if found is None or not found.first_version <= after + 1 <= found.last_version:
             return None
-        if context in index.deletions.contexts or (row := index.streams.last_row(context, stream)) is None:
+        if context in index.deletions.contexts or (row := index.streams.last_row_in_memory(context, stream)) is None:
             return None
         first_version, event_count, entry_index, offset, length = row
         head = first_version + event_count - 1

@@ -206,8 +206,8 @@ MUTATIONS = {
     "a merge drops truncated rows that are still in use": Change(
         StreamIndex._needed_items,
         """
-        - if _entry_index(row) > expired_index and _last_version(row) >= compacted.get(stream, 1)
-        + if _entry_index(row) > expired_index and stream not in deletions
+        - if entry_index_of(row) > expired_index and last_version_of(row) >= compacted.get(stream, 1)
+        + if entry_index_of(row) > expired_index and stream not in deletions
         """,
     ),
 }

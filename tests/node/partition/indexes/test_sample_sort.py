@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from rewind_node.partition.indexes.stream_index import BUCKET_NAMES, SampleSort
+from rewind_node.partition.indexes.sample_sort import BUCKET_NAMES, SampleSort
 
 KINDS: dict[str, Callable[[int], str]] = {
     "counted": lambda number: f"s-{number}",

@@ -25,7 +25,6 @@ from itertools import chain
 from rewind.core.feed import Batch
 from rewind.core.groups.claim import ClaimState, HeldEvent, PartitionClaim
 from rewind.core.groups.failures import Blame, DeliveryLike, Failure, describe, find_failures, is_failure
-from rewind.core.groups.report import NEVER_US
 from rewind.core.groups.window import EventState
 from rewind.errors import Closed, RewindError
 from rewind_cluster.protocol.group_messages import GROUP_LEASE_US
@@ -111,7 +110,7 @@ class Deliveries:
             if self.is_pooled and claim.next_is_suspect and self._is_pool_busy():
                 break
             if claim is self._isolating or (
-                claim.next_goes_alone if in_batch else now_us < claim.rereading.until_us < NEVER_US
+                claim.next_goes_alone if in_batch else now_us < claim.rereading.others_wait_until_us
             ):
                 break  # the claim stays first in the schedule
             del self._schedule[claim]
@@ -153,7 +152,7 @@ class Deliveries:
 
     def reread_wait_us(self) -> int:
         """Return how much longer a `poll` must wait for events that are read again, even beyond its timeout."""
-        times_us = [claim.rereading.until_us for claim in self._schedule if claim.rereading.until_us < NEVER_US]
+        times_us = [until_us for claim in self._schedule if (until_us := claim.rereading.others_wait_until_us)]
         return max(0, max(times_us) - self.clock()) if times_us else 0
 
     def check_open(self) -> None:

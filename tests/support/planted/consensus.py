@@ -255,9 +255,9 @@ PLANTS += (
         ("crashes", "disks"),
         Node.flush,
         """
-        + for partition, (raft, node, leader, reply) in self._steady._acknowledgements.items():
-        +     if link := state.peers.link_to(node):
-        +         self._steady.batches[link].append((partition, raft.replica, leader, reply))
+        + for partition, pending in self._steady._acknowledgements.items():
+        +     if link := state.peers.link_to(pending.node):
+        +         self._steady.batches[link].append((partition, pending.raft.replica, pending.leader, pending.reply))
           if envelopes or self._steady.batches:
         """,
     ),

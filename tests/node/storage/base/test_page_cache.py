@@ -1,6 +1,15 @@
-"""Attempts, their waits and their limits, on a disk whose time the test advances."""
+"""Attempts, their waits and their limits, on a disk whose time the test advances.
+
+`cache.attempt(owner, action, ...)` runs an action that reads. If the cache *predicts* that a page is missing, it
+*requests* the page and returns `WAITING`. The *owner*, any hashable name for the work, then waits until a `poll` finds
+the page, and attempts again. A read of a missing page that was not predicted *blocks*, which is a major page *fault*.
+
+Each request in flight takes a *slot*. Predictions are made only for `GATE_S` after a fault or a missing page, and are
+*suspended* if no requested page comes for `REQUEST_TIMEOUT_S`.
+"""
 
 from collections import deque
+from typing import NamedTuple
 
 import pytest
 
@@ -14,21 +23,33 @@ READ_S, TURN_S = 0.01, 0.001
 SPACING = 1000  # between the pages of two rows, so that no request brings both
 
 
+class Finished(NamedTuple):
+    result: object
+    longest_s: float  # the duration of the longest attempt, which is 0 unless one has blocked
+
+
 class Disk(Pages):
-    """A page for each row, none of them cached at first. The gate of `cache` is open."""
+    """A disk with a page for each row, none of them cached at first, and its `cache`.
+
+    Row `n` is on page `n * SPACING`. A page comes `READ_S` after its request, but the cache learns of that only in
+    `turn`. Time passes only in `turn`, in a `get` that blocks, and where a test adds to `time`.
+    """
 
     def __init__(self):
-        self.time, self.faults = 1.0, 0
-        self.arrivals, self.requested = {}, []
+        self.time = 1.0
+        self.faults = 0  # the calls of `get` that have blocked
+        self.requested = []  # the ranges of pages, in the order of their requests
+        self.arrivals = {}  # By page, the time from which it is cached. Remove a page to evict it.
+        self._other_faults = 0
         self.cache = PageCache(self)
         self.cache.enable()
-        self.faults = 1
+        self._other_faults += 1  # The cache predicts only after it has seen the count of faults rise.
 
     def now(self):
         return self.time
 
     def major_faults(self):
-        return self.faults
+        return self.faults + self._other_faults
 
     def missing(self, _table, key, *_):
         return key, [] if self.is_cached(int(key) * SPACING) else [int(key) * SPACING]
@@ -41,28 +62,31 @@ class Disk(Pages):
         self.arrivals.setdefault(pages.start, self.time + READ_S)
 
     def get(self, row):
-        """Read a row as an engine does."""
+        """Return a row, which is its own number. As an engine does, it asks the cache, and blocks if that lets it."""
         if self.time >= self.cache.check_at:
             self.cache.check("t", b"%d" % row)
-        if not Disk.is_cached(self, row * SPACING):
-            self.time, self.faults, self.arrivals[row * SPACING] = self.time + READ_S, self.faults + 1, 0
+        if not Disk.is_cached(self, row * SPACING):  # A test may replace `self.is_cached`, to mislead the cache.
+            self.time += READ_S
+            self.faults += 1
+            self.arrivals[row * SPACING] = 0
         return row
 
     def get_all(self, rows):
         return [self.get(row) for row in rows]
 
     def turn(self):
+        """Let a turn of the loop pass, and return the owners whose waits have ended."""
         self.time += TURN_S
         return self.cache.poll()
 
     def finish(self, action, *arguments, between=lambda: None):
-        """Repeat an attempt until it succeeds. Return its result and the duration of the longest attempt."""
+        """Repeat an attempt of "owner" until it succeeds, with a turn and a call of `between` after each wait."""
         longest = 0
         for _ in range(20_000):
             began, result = self.time, self.cache.attempt("owner", action, *arguments)
             longest = max(longest, self.time - began)
             if result is not WAITING:
-                return result, longest
+                return Finished(result, longest)
             self.turn()
             between()
         raise AssertionError("it never ends")
@@ -75,13 +99,15 @@ def disk():
 
 def test_an_attempt_waits_for_its_page_without_a_fault(disk):
     assert disk.cache.attempt("owner", disk.get, 7) is WAITING
-    assert disk.cache.attempt("owner", pytest.fail) is WAITING
+    assert disk.cache.attempt("owner", pytest.fail) is WAITING, "the action of an owner that waits is not run"
     assert not disk.turn()
 
     disk.time += READ_S
 
     assert disk.turn()
-    assert (disk.cache.attempt("owner", disk.get, 7), disk.faults, disk.cache.waits) == (7, 1, {})
+    assert disk.cache.attempt("owner", disk.get, 7) == 7
+    assert disk.faults == 0
+    assert not disk.cache.waits
 
 
 def test_a_request_whose_page_was_evicted_before_a_poll_is_repeated_long_before_its_timeout(disk):
@@ -89,9 +115,10 @@ def test_a_request_whose_page_was_evicted_before_a_poll_is_repeated_long_before_
     disk.cache.attempt("owner", disk.get, 7)
     disk.arrivals.clear()
 
-    assert disk.finish(disk.get, 7) == (7, 0)
+    assert disk.finish(disk.get, 7) == Finished(result=7, longest_s=0)
     assert disk.time - began < 2 * page_cache.REPEAT_S + 2 * READ_S
-    assert (len(disk.requested), disk.cache.predicts) == (2, True)
+    assert len(disk.requested) == 2
+    assert disk.cache.predicts
 
 
 def test_attempts_block_in_a_blocking_section_even_if_their_owner_waits(disk):
@@ -108,7 +135,8 @@ def test_nothing_is_predicted_long_after_the_last_miss_until_a_lookup_has_blocke
     disk.time += page_cache.GATE_S
 
     assert disk.cache.attempt("owner", disk.get_all, [2, 3]) is WAITING
-    assert (disk.faults, disk.requested[1:]) == (2, [range(3 * SPACING, 3 * SPACING + 1)])
+    assert disk.faults == 1, "row 2 has blocked"
+    assert disk.requested[1:] == [range(3 * SPACING, 3 * SPACING + 1)], "row 3 was predicted"
 
 
 def test_look_ahead_overlaps_reads(disk):
@@ -138,7 +166,9 @@ def test_awaited_rows_are_fetched_within_the_slots_and_without_further_attempts(
     disk.cache.attempt("owner", read)
     assert len(disk.requested) == page_cache.AHEAD_SLOTS
 
-    assert (disk.finish(read)[0], outcomes, disk.faults) == (list(range(200)), [True], 1)
+    assert disk.finish(read).result == list(range(200))
+    assert outcomes == [True], "only the first attempt has missed a page"
+    assert disk.faults == 0
 
 
 def test_a_wait_for_rows_that_are_evicted_again_and_again_ends_and_is_not_renewed(disk):
@@ -177,7 +207,8 @@ def test_a_suspension_ends_the_waits_for_rows(disk):
     disk.time += page_cache.REQUEST_TIMEOUT_S
     disk.cache.attempt("recent", awaiting(disk, [2, 3], []))
 
-    assert (disk.turn(), disk.cache.predicts) == (["first", "recent"], False)
+    assert disk.turn() == ["first", "recent"]
+    assert not disk.cache.predicts
 
 
 def test_awaited_rows_leave_their_slots_to_the_owners_that_have_waited_for_one(disk):
@@ -219,7 +250,8 @@ def test_owners_that_wait_for_a_slot_are_served_in_order(disk):
         waiting = [row for row in waiting if row not in served]
         disk.turn()
 
-    assert (served, disk.faults) == (list(range(300)), 1)
+    assert served == list(range(300))
+    assert disk.faults == 0
 
 
 def test_work_ends_although_each_page_is_evicted_as_soon_as_it_has_come(disk):
@@ -227,7 +259,7 @@ def test_work_ends_although_each_page_is_evicted_as_soon_as_it_has_come(disk):
         if not disk.cache.waits:
             disk.arrivals.clear()
 
-    assert disk.finish(disk.get_all, range(20), between=evict)[0] == list(range(20))
+    assert disk.finish(disk.get_all, range(20), between=evict).result == list(range(20))
 
 
 def test_work_that_keeps_its_progress_never_blocks_although_its_root_page_is_evicted_again_and_again(disk):
@@ -235,11 +267,12 @@ def test_work_that_keeps_its_progress_never_blocks_although_its_root_page_is_evi
         if not disk.cache.waits and len(disk.requested) % 3 == 0:
             disk.arrivals.pop(0, None)
 
-    _, longest = disk.finish(
+    finished = disk.finish(
         disk.cache.read_each, lambda row: disk.get_all([0, row]), deque(range(1, 2000)), between=evict
     )
 
-    assert (longest, disk.requested.count(range(1)) > page_cache.STALLS_MAX) == (0, True)
+    assert finished.longest_s == 0
+    assert disk.requested.count(range(1)) > page_cache.STALLS_MAX, "the root was evicted often enough to stall it"
 
 
 @pytest.mark.parametrize(
@@ -255,10 +288,10 @@ def test_the_time_budget_keeps_attempts_short_where_predictions_fail(disk, metho
     setattr(disk, method, fault)
     began = disk.time
 
-    result, longest = disk.finish(disk.get_all, range(50))
+    finished = disk.finish(disk.get_all, range(50))
 
-    assert result == list(range(50))
-    assert longest <= page_cache.BUDGET_S + 2 * READ_S
+    assert finished.result == list(range(50))
+    assert finished.longest_s <= page_cache.BUDGET_S + 2 * READ_S
     assert disk.time - began < page_cache.REQUEST_TIMEOUT_S + 2 * 50 * READ_S
 
 
@@ -272,7 +305,8 @@ def test_pages_that_faults_have_read_do_not_hide_that_requests_are_ignored(disk)
     disk.time += page_cache.REQUEST_TIMEOUT_S
     disk.turn()
 
-    assert (disk.cache.predicts, disk.cache.attempt("owner", disk.get, 1)) == (False, 1)
+    assert not disk.cache.predicts
+    assert disk.cache.attempt("owner", disk.get, 1) == 1, "it blocks, and waits no longer"
 
 
 def test_a_slow_disk_whose_pages_keep_coming_is_not_taken_for_one_that_ignores_requests(disk):
@@ -284,14 +318,15 @@ def test_a_slow_disk_whose_pages_keep_coming_is_not_taken_for_one_that_ignores_r
         disk.time += page_cache.REQUEST_TIMEOUT_S / 2
         disk.turn()
 
-    assert (disk.cache.predicts, disk.cache.waits) == (True, {})
+    assert disk.cache.predicts
+    assert not disk.cache.waits, "the slow request has timed out"
 
 
 def test_a_disk_that_begins_to_hang_blocks_its_node_so_that_its_leaders_are_replaced(disk):
     disk.finish(disk.get, 1)
     disk.request = lambda _: None
 
-    assert disk.finish(disk.get, 2) == (2, pytest.approx(READ_S))
+    assert disk.finish(disk.get, 2) == Finished(result=2, longest_s=pytest.approx(READ_S))
 
 
 def test_an_owner_that_does_not_come_back_is_forgotten(disk):
@@ -300,7 +335,9 @@ def test_an_owner_that_does_not_come_back_is_forgotten(disk):
         disk.time += page_cache.HISTORY_S
         disk.turn()
 
-    assert (disk.cache.waits, disk.cache._ended, disk.cache._slots) == ({}, {}, 0)
+    assert not disk.cache.waits
+    assert not disk.cache._ended
+    assert disk.cache._slots == 0
 
 
 @pytest.mark.parametrize(

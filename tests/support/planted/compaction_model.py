@@ -266,7 +266,7 @@ class ModelReplica:
     def compact(self) -> None:
         """Do a slice of compaction, if one is possible."""
         pass_id = PassId("", PARTITION, 1, self.compacted)
-        if self.compaction is None and compaction.is_due(self.index, self.compacted):
+        if self.compaction is None and compaction.can_begin_pass(self.index, self.compacted):
             self.store.engine.has_version_mark = True
             self.compaction = Compaction(self.store, self.index, self.compacted, read_progress(self.store, pass_id))
             self.log.evict_through(self.compaction.horizon)

@@ -11,11 +11,12 @@ returned as it is, and fails those like any other corrupt row, so it needs no re
 
 A frame is decompressed and compared before it is stored, because a bug of the library would corrupt all replicas alike.
 If it differs, the row stays plain. No other kind of frame header is opened, so a flipped bit can claim 65,791 bytes at
-most. A row of more than half a page counts as a whole one.
+most.
 
-A row stays plain unless compression saves an eighth of its room. Single events of 50 bytes shrink to about 0.85, and an
-append of over 4 KiB gains only if it shrinks to under half. Reading one event of a large batch needs the whole batch,
-and takes up to three times as long. The checks for room and the sizes in the status use the ratio of a sample.
+A row stays plain unless compression saves an eighth of its room. Single events of 50 bytes shrink to about 0.85. A row
+of more than half a page counts as a whole one, so an append of over 4 KiB gains only if it shrinks to under half.
+Reading one event of a large batch needs the whole batch, and takes up to three times as long. The checks for room and
+the sizes in the status use the ratio of a sample.
 """
 
 import threading

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 import real_nodes
-from real_nodes.last_release import last_release
+from real_nodes.last_release import last_release, source_of
+from real_nodes.releases import RELEASES
 from waiting import until
 
 import rewind
@@ -75,11 +76,11 @@ def kill_amid_a_pass(serving):
     return node
 
 
-@pytest.mark.parametrize("is_rolled_back", [False, True])
-def test_a_killed_pass_goes_on_unless_the_last_release_has_run_since(serving, tmp_path, is_rolled_back):
+@pytest.mark.parametrize(("release", "goes_on"), [(None, True), ("0.11.0", True), ("0.10.0", False)])
+def test_a_killed_pass_goes_on_unless_a_release_without_version_marks_has_run(serving, tmp_path, release, goes_on):
     node = kill_amid_a_pass(serving)
-    old = last_release(tmp_path / "release")
-    if is_rolled_back:  # It commits, as each start does, but has no time to finish the pass.
+    if release:  # It commits, as each start does, but has no time to finish the pass.
+        old = source_of(RELEASES[release], tmp_path / "release")
         script = "import sys, pathlib; from rewind_node.storage.engine.lmdb_engine import LmdbEngine as E; "
         script += "engine = E.open(pathlib.Path(sys.argv[1])); engine.commit_without_journal(); engine.close()"
         subprocess.run([*old[:-2], "-c", script, node.directory / "shard-0"], check=True)
@@ -88,7 +89,7 @@ def test_a_killed_pass_goes_on_unless_the_last_release_has_run_since(serving, tm
         until(lambda: [each.stage for each in store.deletions().waiting] == ["defrag"])
 
     first, second = map(int, re.findall(r"a pass begins at (\d+)", node.log_file.read_text()))
-    assert (first, second > 20) == (0, not is_rolled_back)
+    assert (first, second > 20) == (0, goes_on)
     with closing(LmdbEngine.open(node.directory / "shard-0")) as engine:
         log = Store(engine)
         assert not any(SECRET in entry for entry in log.scan_entries(1, 1, log.last_index(1)))

@@ -13,6 +13,11 @@ PACKAGES = {"client": "rewind", "cluster": "rewind_cluster", "node": "rewind_nod
 def last_release(folder: Path) -> list[str]:
     """Put the source of the commit that `tox.ini` names into a new folder, and return its `rewind-node` command."""
     (commit,) = re.findall(r"LAST_RELEASE = (\w+)", (ROOT / "tox.ini").read_text())
+    return source_of(commit, folder)
+
+
+def source_of(commit: str, folder: Path) -> list[str]:
+    """Put the source of a commit into a new folder, and return its `rewind-node` command."""
     folder.mkdir()
     for parent, package in PACKAGES.items():
         command = ["git", "-C", os.environ.get("CHECKOUT", ROOT), "archive", f"{commit}:{parent}", package]

@@ -1,4 +1,4 @@
-"""The label `lead=no` on real nodes: over three regions, and beside the last release."""
+"""The label `lead=no` on real nodes: over three regions, and beside a release that does not know it."""
 
 import sys
 from datetime import datetime
@@ -6,8 +6,9 @@ from itertools import pairwise
 
 import pytest
 from chaos.distance import distances
-from real_nodes.last_release import last_release
+from real_nodes.last_release import source_of
 from real_nodes.named_site import REGIONS_MS, append_to_all, in_namespaces
+from real_nodes.releases import RELEASES
 from waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts")]
@@ -47,10 +48,10 @@ def test_leaders_gather_beside_the_application_and_return_after_its_node_has_die
 
 
 @in_namespaces(partitions=2)
-def test_beside_the_last_release_a_leader_moves_at_most_once_in_the_time_that_makes_a_node_stable(site):
+def test_beside_an_older_release_a_leader_moves_at_most_once_in_the_time_that_makes_a_node_stable(site):
     n1, n2, _ = site.nodes
     label_distant_nodes(site)
-    old = last_release(n1.directory.parent / "release")
+    old = source_of(RELEASES["0.10.0"], n1.directory.parent / "release")
     site.cluster.use(n1, [*old[: old.index("-m")], "-c", IMPATIENT])
     n1.flags = ()
 

@@ -15,6 +15,7 @@ from rewind.cli.transfer.holes import Holes, Suspicion
 from rewind.cli.transfer.line_writer import LineWriter
 from rewind.cli.transfer.missing_versions import MissingVersions
 from rewind.cli.transfer.partition_reads import Bound, Span, left_by, may_precede_split, read_partition
+from rewind.cli.transfer.temporary_tables import collected
 from rewind.core.base.rows import Filter
 from rewind.errors import RewindError
 from rewind.events import Event
@@ -32,14 +33,6 @@ class Removal(NamedTuple):
 
     tombstone: Event
     first: Event
-
-
-def later_removals(store: Store, span: Span, prefix: str = "") -> Iterator[Removal]:
-    """Yield the truncations and deletions after a range, up to the partition's end."""
-    for tombstone in _later_tombstones(store, span, prefix):
-        # Anybody can append an event that looks like a tombstone, so the stream is asked what is left.
-        for first in left_by(store, tombstone, "any" if span.node_id else "leader", limit=1):
-            yield Removal(tombstone, first)
 
 
 def suspects(writer: LineWriter, span: Span) -> Iterator[Removal]:
@@ -77,11 +70,14 @@ def check_range(writer: LineWriter, span: Span, *, allows_loss: bool) -> Iterato
 
 
 def _suspects_from(writer: LineWriter, span: Span, first_hole: int) -> Iterator[Removal]:
-    for removal in later_removals(writer.store, span, writer.selection.common_prefix):
-        first = removal.first
-        is_candidate = writer.selection.has(first.stream) and first.position > first_hole
-        if is_candidate and writer.streams.lacks_before(first.stream, first.version):
-            yield removal
+    store, selection = writer.store, writer.selection
+    tombstones = _later_tombstones(store, span, selection.common_prefix)
+    # If it waited for the read of each stream, the search might never catch up with an application that deletes.
+    for tombstone in collected(each for each in tombstones if selection.has(each.stream)):
+        # Anybody can append an event that looks like a tombstone, so the stream is asked what is left.
+        for first in left_by(store, tombstone, selection.consistency, limit=1):
+            if first.position > first_hole and writer.streams.lacks_before(first.stream, first.version):
+                yield Removal(tombstone, first)
 
 
 def _judge_all_streams(writer: LineWriter, span: Span) -> Suspicion | None:

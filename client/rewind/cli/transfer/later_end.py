@@ -8,25 +8,21 @@ Rounds get shorter, so one soon loses nothing. But an application may write fast
 a stream within each round. Then only the streams that lack events go on, each by a read that no deletion can outrun.
 """
 
-import struct
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from datetime import datetime
 from itertools import chain
 
-import msgpack
-
 from rewind.cli.transfer.later_deletions import suspects
 from rewind.cli.transfer.line_writer import LineWriter
-from rewind.cli.transfer.missing_versions import TemporaryTable
 from rewind.cli.transfer.partition_reads import Span, left_by, spans_of
+from rewind.cli.transfer.temporary_tables import TemporaryTable, collected
 from rewind.errors import EventsDeleted
 from rewind.events import Event
 from rewind.tokens import parse_token
 
 ROUNDS_MAX = 20  # A short round takes some milliseconds, and beside many deletions every second one loses an event.
 FURTHER_EVENTS_MIN = 10_000  # Rounds may add as many events as the first has written, or else so many.
-_TOTAL_ORDER = struct.Struct(">QIQ")
 
 
 def write_further_rounds(writer: LineWriter, after: datetime | None, checkpoint: str) -> list[Span]:
@@ -47,24 +43,16 @@ def write_further_rounds(writer: LineWriter, after: datetime | None, checkpoint:
 
 
 def finish_streams(writer: LineWriter, spans: Iterable[Span]) -> int:
-    """Write the events after a range of only those streams that may lack some, and return the number of the streams.
-
-    The events are first collected in a temporary file, so that they are written in the total order.
-    """
-    with (
-        closing(TemporaryTable("key primary key, event")) as events,
-        closing(TemporaryTable("name primary key")) as names,
-    ):
-        count = 0
-        for span in spans:
-            for tombstone, _ in suspects(writer, span):
-                if names.run("insert or ignore into rows values (?)", tombstone.stream).rowcount:
-                    count += 1
-                    for event in _events_after(writer, span, tombstone):
-                        key = _TOTAL_ORDER.pack(event.timestamp, event.partition, event.position)
-                        events.run("insert or ignore into rows values (?, ?)", key, msgpack.packb(tuple(event)))
-        writer.write(Event(*msgpack.unpackb(row)) for (row,) in events.run("select event from rows order by key"))
-    return count
+    """Write the events after a range of only those streams that may lack some, and return the number of the streams."""
+    with closing(TemporaryTable("name primary key")) as names:
+        reads = (
+            _events_after(writer, span, tombstone)
+            for span in spans
+            for tombstone, _ in suspects(writer, span)
+            if names.run("insert or ignore into rows values (?)", tombstone.stream).rowcount
+        )
+        writer.write(collected(chain.from_iterable(reads)))
+        return int(names.run("select count(*) from rows").fetchone()[0])
 
 
 def _events_after(writer: LineWriter, span: Span, tombstone: Event) -> Iterator[Event]:

@@ -20,9 +20,10 @@ from rewind.errors import EventsDeleted
 from rewind.events import TOMBSTONE_TYPES, Event, is_imported_tombstone
 from rewind.formats.lines import deleting_line, export_line, filler_id, filler_line, gap_line, located_line
 from rewind.formats.tombstones import Coverage, renumbered
-from rewind_cluster.deletion.requests import Tombstone
+from rewind_cluster.deletion.requests import DeletionRequest, Tombstone
 
 CHECKED_STREAMS_MAX = 100_000  # An export by prefix checks this many streams for missing events, in some 15 MB.
+ERASURE_OF_ALL = DeletionRequest(Tombstone.ERASED).tombstone_data
 
 
 class Selection(NamedTuple):
@@ -70,7 +71,11 @@ class LineWriter:
     def write(self, events: Iterable[Event]) -> None:
         """Write those events that are selected."""
         stream, is_whole, counts = self.selection.stream, not self.selection.common_prefix, self._counts
+        began = self._began
         for event in events if stream is None else (each for each in events if each.stream == stream):
+            if event.position > began.get(event.partition, event.position) and self.streams.has_begun_again(event):
+                self.holes[event.partition].add(event, 0)  # A copy would join it to the expired events, so omit it.
+                continue
             if self._keeps_positions:
                 self.fill_positions(event.position - 1)
                 self._position += 1
@@ -101,6 +106,8 @@ class LineWriter:
     def _tombstone_line(self, event: Event) -> bytes:
         is_new = event.position > self._began.get(event.partition, event.position)
         if is_new and not is_imported_tombstone(event) and (data := self._covered_lines(event)):
+            if data == ERASURE_OF_ALL and self.streams.missing(event.stream):
+                self.streams.set_incomplete(event.stream)  # It also erases the tombstone that has said so.
             return deleting_line(event._replace(data=data))
         if event.id == filler_id(event.stream):  # Unlike a new filler, that of an earlier export has a version.
             return located_line(event)

@@ -15,34 +15,14 @@ example, 1 and 2 have expired, 3 is written, and a truncation then removes 3 to 
 
 # ruff: noqa: S608 - statements are built from constants, and all values are parameters
 
-import sqlite3
 from collections.abc import Iterator
 
-from rewind.errors import RewindError
+from rewind.arguments import VERSION_MAX
+from rewind.cli.transfer.temporary_tables import TemporaryTable
 from rewind.events import Event, is_imported_tombstone
 from rewind.formats.tombstones import REMOVALS, Coverage
 
 RECENT_STREAMS_MAX = 100_000  # So many names are kept in memory, in some 15 MB. The others are in a temporary file.
-
-
-class TemporaryTable:
-    """A table called `rows` in a temporary file, which `close` deletes."""
-
-    def __init__(self, columns: str) -> None:
-        self._database = sqlite3.connect("")
-        self.run(f"create table rows ({columns}) without rowid")
-
-    def run(self, statement: str, *values: object) -> sqlite3.Cursor:
-        """Run a statement. Raises `RewindError` if the file has no room."""
-        try:
-            return self._database.execute(statement, values)
-        except sqlite3.OperationalError as error:
-            advice = "set TMPDIR to a writable directory with more room"
-            raise RewindError(f"the export is incomplete: its temporary file failed: {error}; {advice}") from None
-
-    def close(self) -> None:
-        """Delete the file."""
-        self._database.close()
 
 
 class MissingVersions:
@@ -78,6 +58,12 @@ class MissingVersions:
         self._update(event.stream, "lacks_beginning = false, accounted = ?", accounted)
         return accounted - earlier
 
+    def has_begun_again(self, event: Event) -> bool:
+        """Return whether an event's stream has expired and begun again since its exported events."""
+        if has_begun := event.version <= self._last_written(event.stream):
+            self._recent[event.stream] = VERSION_MAX  # The same then holds for all its further events.
+        return has_begun
+
     def first_written(self, stream: str) -> int:
         """Return the version of a stream's first exported event."""
         return self._read("first_written", stream)[0]
@@ -88,8 +74,7 @@ class MissingVersions:
 
     def lacks_before(self, stream: str, version: int) -> bool:
         """Return whether a stream has an earlier version that the export has neither as an event nor as deleted."""
-        (last,) = self._read("last", stream) or (0,)
-        return version > (self._recent.get(stream) or last) + 1 or self.has_skipped_before(stream, version)
+        return version > self._last_written(stream) + 1 or self.has_skipped_before(stream, version)
 
     def has_skipped_before(self, stream: str, version: int) -> bool:
         """Return whether `lacks_before` holds for a version that is followed by an exported event."""
@@ -101,7 +86,7 @@ class MissingVersions:
         return self._names("last_missing > first_written and accounted < missing")
 
     def set_incomplete(self, stream: str) -> bool:
-        """Give a stream a filler, once all events are added. Return False if that was done before."""
+        """Give a stream a filler, at the end. Return False if that was done before."""
         self._table.run("insert or ignore into rows (name, missing, last_missing) values (?, 0, 0)", stream)
         statement = "update rows set is_incomplete = true where name = ? and not is_incomplete"
         return bool(self._table.run(statement, stream).rowcount)
@@ -126,6 +111,9 @@ class MissingVersions:
         if self._table.run(f"insert or ignore into rows ({columns}) values (?, ?, ?, ?, ?)", *row).rowcount:
             return missing
         return self._read("last", event.stream)[0]
+
+    def _last_written(self, stream: str) -> int:
+        return self._recent.get(stream) or (self._read("last", stream) or (0,))[0]
 
     def _read(self, columns: str, stream: str) -> tuple[int, ...]:
         return self._table.run(f"select {columns} from rows where name = ?", stream).fetchone() or ()

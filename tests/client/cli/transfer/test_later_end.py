@@ -5,6 +5,7 @@ import threading
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
+from itertools import count
 from random import Random
 
 import pytest
@@ -12,8 +13,9 @@ from client_lab.copied_contexts import Context
 from long_runs import scaled
 
 from rewind import ALL, EventsDeleted, NewEvent
-from rewind.app import Codec, Commands
-from rewind.cli.transfer import later_end, line_writer, missing_versions, partition_reads
+from rewind.app import Codec, Commands, Erased
+from rewind.cli.sql import parquet
+from rewind.cli.transfer import later_deletions, later_end, line_writer, missing_versions, partition_reads
 from rewind.core.order import read as ordered_read
 from rewind.core.reading import reads
 from rewind.formats.lines import FILLER_DATA, export_line
@@ -154,9 +156,9 @@ def test_each_stream_of_a_copy_has_a_state_that_it_had_during_the_export(origina
 def export_beside(original, monkeypatch):
     """Return a function that exports `s1` and `s2`, and makes a change once the first event of `s1` is written."""
 
-    def export(change, *words):
+    def export(change, *words, first=1):
         def change_after_the_first(event):
-            if event.position == 1:
+            if event.position == first:
                 change()
             return export_line(event)
 
@@ -218,6 +220,66 @@ def test_the_export_of_a_stream_fails_if_its_events_expire_meanwhile(original, e
     result = export_beside(lambda: original.expire(0, max_age=timedelta(milliseconds=1)), "s1")
 
     assert (result.code, "have expired" in result.err) == (1, True)
+
+
+@pytest.mark.parametrize("words", [[], ["--keep-positions"]])
+def test_a_stream_that_expires_and_begins_again_is_not_joined_to_its_old_events(original, monkeypatch, words):
+    def change_after_the_first(event):
+        if event.position == 1:
+            original.expire(11, max_events=11)
+            original.append("s1")
+            original.store.delete_stream("s3")
+        return export_line(event)
+
+    for stream in ["s1", *["s2"] * 10, "s3"]:
+        original.append(stream)
+    old = original.meaning("s1")
+    with monkeypatch.context() as patch:
+        patch.setattr(reads, "RANGE_EVENTS_MAX", 1)
+        patch.setattr(line_writer, "export_line", change_after_the_first)
+        copy, _ = original.copy(original.export(*words))
+
+    assert (copy.meaning("s1"), original.differences(copy)) == (old, {"s1"})
+    assert not words or next(copy.store.read("s3", after=None)).position == 14
+
+
+def test_a_stream_without_its_beginning_is_refused_although_the_import_erases_its_tombstone(original, export_beside):
+    original.append("s2")
+    original.store.delete_stream("s2")  # The export begins at position 2.
+
+    result = export_beside(lambda: (original.store.erase("s2", ALL), original.store.delete_stream("s1")), first=2)
+
+    commands = Commands(original.copy(result.out)[0].store, Codec(Deposited | Erased), int, lambda state, _: state)
+    with pytest.raises(EventsDeleted, match="partial=True"):
+        commands.load("s2", version=1)
+
+
+@pytest.mark.parametrize("form", ["--prefix", "--parquet"])
+def test_an_export_ends_although_streams_are_deleted_faster_than_it_can_read_them(
+    original, monkeypatch, tmp_path, form
+):
+    carts, make_request = count(), reads.read_chunk
+
+    def delete_cart():
+        original.append(name := f"cart-{next(carts)}")
+        assert name != "cart-200", "the export does not end"
+        original.store.delete_stream(name, force=True)
+
+    def end_of_first_round(*arguments):
+        monkeypatch.setattr(module, "read_partition", partition_reads.read_partition)
+        monkeypatch.setattr(partition_reads, "RANGE_EVENTS_MAX", 2)
+        monkeypatch.setattr(reads, "read_chunk", lambda *a, **kw: (delete_cart(), make_request(*a, **kw))[1])
+        for _ in range(5):
+            delete_cart()
+        return partition_reads.read_partition(*arguments)
+
+    module = later_deletions if form == "--prefix" else parquet
+    monkeypatch.setattr(module, "read_partition", end_of_first_round)
+    monkeypatch.setattr(later_end, "ROUNDS_MAX", 0)
+    monkeypatch.setattr(parquet, "ROUNDS_MAX", 1)
+    delete_cart()
+
+    original.export(form, "cart-" if form == "--prefix" else tmp_path / "parquet")
 
 
 @pytest.mark.parametrize("cut", [3, 12, 13, 14, 15, 16, None])

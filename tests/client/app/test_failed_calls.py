@@ -332,13 +332,14 @@ def test_young_objects_need_no_full_collection():
     assert gc.get_stats()[2]["collections"] == before
 
 
-def test_full_collections_of_all_workers_take_a_third_of_the_time(monkeypatch):
+@pytest.mark.parametrize(("paused_s", "period_s"), [(0, 3), (3600, 3601 + 2 * ended_threads.SLOWDOWN_MAX)])
+def test_full_collections_take_a_third_of_the_time_unless_the_process_was_paused(monkeypatch, paused_s, period_s):
     clock = SimpleNamespace(us=0, began=[])
 
     def collect(generation=2):
         if generation == 2:
             clock.began.append(clock.us)
-            clock.us += 1_000_000
+            clock.us += (1 + paused_s) * 1_000_000
         gc.collect(generation)
 
     def sleep(seconds):
@@ -346,14 +347,14 @@ def test_full_collections_of_all_workers_take_a_third_of_the_time(monkeypatch):
 
     monkeypatch.setattr(ended_threads, "now_us", lambda: clock.us)
     monkeypatch.setattr(ended_threads, "gc", SimpleNamespace(collect=collect))
-    monkeypatch.setattr(ended_threads, "time", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(ended_threads, "time", SimpleNamespace(sleep=sleep, thread_time=lambda: len(clock.began)))
 
     for _ in range(3):
         end_threads(ended := EndedThreads(1), 2)
         gc.collect(1)  # The anchors become old.
         ended.make_room(bool)
 
-    assert clock.began == [0, 3_000_000, 6_000_000]
+    assert clock.began == [number * period_s * 1_000_000 for number in range(3)]
 
 
 @pytest.mark.parametrize("has_freed_the_anchors", [False, True])
@@ -372,13 +373,36 @@ def test_there_is_no_room_while_the_collection_of_another_thread_closes_connecti
     slow.cycle, slow = slow, None
     (collector := threading.Thread(target=gc.collect)).start()
     is_closing.wait()
-    monkeypatch.setattr(ended_threads, "time", SimpleNamespace(sleep=lambda _: (may_close.set(), collector.join())))
+    clock = SimpleNamespace(sleep=lambda _: (may_close.set(), collector.join()), thread_time=float)
+    monkeypatch.setattr(ended_threads, "time", clock)
 
     ended.make_room(bool)
 
     has_waited = may_close.is_set()
     may_close.set()
     assert has_waited
+
+
+def test_a_connection_that_hangs_while_it_closes_stops_no_worker(store, monkeypatch):
+    monkeypatch.setattr(ended_threads, "ENDING_MAX_S", 0.01)
+    fill(store, 3)
+    local, may_close, calls = threading.local(), threading.Event(), []
+
+    class Hanging:
+        def __del__(self):
+            may_close.wait()
+
+    def perform(*_):
+        calls.append(None)
+        if len(calls) == 1:
+            local.connection = Hanging()
+            raise RefusedError
+
+    with Effects(store, "w", CODEC, perform, after=None, concurrency=1):
+        try:
+            until(lambda: len(calls) == 3)
+        finally:
+            may_close.set()
 
 
 @pytest.mark.slow

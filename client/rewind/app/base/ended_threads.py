@@ -26,6 +26,10 @@ POLL_S = 0.002  # the delay in noticing that a wait is over
 ATTEMPTS_MAX = 1000  # for one collection, because a finalizer in another thread's collection may hang
 # A full collection stops all threads. The next waits this many times as long, so they take a third of the time at most.
 COLLECTION_SPACING = 2
+SLOWDOWN_MAX = (
+    10  # A collection that takes longer than so many times its CPU time was paused, or a finalizer has waited.
+)
+ENDING_MAX_S = 1.0  # A thread that takes longer to end is closing a connection whose server does not answer.
 
 
 class Anchor:
@@ -75,7 +79,7 @@ class EndedThreads:
         with suppress(IndexError):
             while True:
                 thread, anchor = self._ending.popleft()
-                thread.join()
+                thread.join(ENDING_MAX_S)
                 self._anchors.append(weakref.ref(anchor))
         left = [each for each in self._anchors if each()]
         if len(left) < len(self._anchors):
@@ -92,11 +96,11 @@ class EndedThreads:
 def _collect(generation: int) -> int:
     """Collect garbage, and return how long that took. Python skips a collection while another thread is in one."""
     for _ in range(ATTEMPTS_MAX):
-        began_us, probe = now_us(), Anchor()
+        began_us, cpu_s, probe = now_us(), time.thread_time(), Anchor()
         probe.cycle, is_left = probe, weakref.ref(probe)
         del probe
         gc.collect(generation)
         if not is_left():
-            return now_us() - began_us
+            return min(now_us() - began_us, int(SLOWDOWN_MAX * (time.thread_time() - cpu_s) * 1e6))
         time.sleep(POLL_S)
     return 0

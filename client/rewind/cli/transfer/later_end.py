@@ -2,6 +2,7 @@
 
 What remains of a truncated stream may be right only together with newer events, such as the summary that came before
 the truncation. So the export goes on through the tombstone, and tells an import to delete what that has covered.
+The same holds for an erasure, if the export has written erased events of its stream.
 
 It does so in *rounds*, each of which writes all streams up to a new cut. The result is then one moment of the context.
 Rounds get shorter, so one soon loses nothing. But an application may write faster than the output is taken, or truncate
@@ -15,10 +16,11 @@ from itertools import chain
 
 from rewind.cli.transfer.later_deletions import suspects
 from rewind.cli.transfer.line_writer import LineWriter
-from rewind.cli.transfer.partition_reads import Span, left_by, spans_of
+from rewind.cli.transfer.partition_reads import Span, left_by, read_partition, spans_of
 from rewind.cli.transfer.temporary_tables import TemporaryTable, collected
+from rewind.core.base.rows import Filter
 from rewind.errors import EventsDeleted
-from rewind.events import Event
+from rewind.events import TOMBSTONE_TYPES, Event
 from rewind.tokens import parse_token
 
 ROUNDS_MAX = 20  # A short round takes some milliseconds, and beside many deletions every second one loses an event.
@@ -34,7 +36,7 @@ def write_further_rounds(writer: LineWriter, after: datetime | None, checkpoint:
         # The last positions may be holes, or all events may have expired.
         writer.fill_positions(max(parse_token("checkpoint", checkpoint)[1].values(), default=0))
         spans = spans_of(store, selection.stream, after, checkpoint)
-        if not any(chain.from_iterable(suspects(writer, span) for span in spans)):
+        if not any(chain.from_iterable(_unfinished(writer, span) for span in spans)):
             return []
         if (rounds := rounds + 1) > ROUNDS_MAX or writer.count > count_max:
             return spans
@@ -48,11 +50,20 @@ def finish_streams(writer: LineWriter, spans: Iterable[Span]) -> int:
         reads = (
             _events_after(writer, span, tombstone)
             for span in spans
-            for tombstone, _ in suspects(writer, span)
+            for tombstone in _unfinished(writer, span)
             if names.run("insert or ignore into rows values (?)", tombstone.stream).rowcount
         )
         writer.write(collected(chain.from_iterable(reads)))
         return int(names.run("select count(*) from rows").fetchone()[0])
+
+
+def _unfinished(writer: LineWriter, span: Span) -> Iterator[Event]:
+    """Yield the tombstones after a range through which their streams must go on."""
+    yield from (tombstone for tombstone, _ in suspects(writer, span))
+    if writer.streams.has_any_erased:  # A later truncation may have removed the tombstone of the erasure.
+        kinds = Filter(tuple(TOMBSTONE_TYPES), writer.selection.common_prefix)
+        later = read_partition(writer.store, span.partition, kinds, span.end.position, None, span.node_id)
+        yield from collected(each for each in later if writer.streams.has_erased(each.stream))
 
 
 def _events_after(writer: LineWriter, span: Span, tombstone: Event) -> Iterator[Event]:

@@ -62,7 +62,7 @@ class LineWriter:
         self.count = 0  # the events written
         self.last: Event | None = None
         self.is_consecutive = True  # False once the events' numbers have shown that some are missing
-        self._began = began
+        self.began = began
         self._keeps_positions = keeps_positions
         self._position = 0  # With `keeps_positions`, this is the number of lines.
         self._counts: Counter[int | str] = Counter()
@@ -71,9 +71,8 @@ class LineWriter:
     def write(self, events: Iterable[Event]) -> None:
         """Write those events that are selected."""
         stream, is_whole, counts = self.selection.stream, not self.selection.common_prefix, self._counts
-        began = self._began
         for event in events if stream is None else (each for each in events if each.stream == stream):
-            if event.position > began.get(event.partition, event.position) and self.streams.has_begun_again(event):
+            if self._is_new(event) and self.streams.has_begun_again(event):
                 self.holes[event.partition].add(event, 0)  # A copy would join it to the expired events, so omit it.
                 continue
             if self._keeps_positions:
@@ -103,9 +102,11 @@ class LineWriter:
         """Delete the temporary file."""
         self.streams.close()
 
+    def _is_new(self, event: Event) -> bool:
+        return event.position > self.began.get(event.partition, event.position)
+
     def _tombstone_line(self, event: Event) -> bytes:
-        is_new = event.position > self._began.get(event.partition, event.position)
-        if is_new and not is_imported_tombstone(event) and (data := self._covered_lines(event)):
+        if self._is_new(event) and not is_imported_tombstone(event) and (data := self._covered_lines(event)):
             if data == ERASURE_OF_ALL and self.streams.missing(event.stream):
                 self.streams.set_incomplete(event.stream)  # It also erases the tombstone that has said so.
             return deleting_line(event._replace(data=data))

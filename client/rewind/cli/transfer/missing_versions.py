@@ -32,11 +32,12 @@ class MissingVersions:
     """
 
     def __init__(self, *, is_continuation: bool = False) -> None:
+        self.has_any_erased = False
         self._is_continuation = is_continuation
         self._recent: dict[str, int] = {}  # the last version of each stream
         self._table = TemporaryTable(
             "name text primary key, first_written, missing, last_missing, lacks_beginning, last default 0, "
-            "accounted default 0, is_incomplete default false"
+            "accounted default 0, is_incomplete default false, has_erased default false"
         )
 
     def add(self, event: Event) -> int:
@@ -44,6 +45,9 @@ class MissingVersions:
         if (gap := event.version - (self._recent.get(event.stream) or self._load(event)) - 1) > 0:
             self._update(event.stream, "missing = missing + ?, last_missing = ?", gap, event.version - 1)
         self._recent[event.stream] = event.version
+        if not event.data and event.erased:
+            self._update(event.stream, "has_erased = true")
+            self.has_any_erased = True
         if event.type not in REMOVALS or event.data == b'{"before":1}':
             return 0
         missing, last_missing, earlier = self._read("missing, last_missing, accounted", event.stream)
@@ -63,6 +67,10 @@ class MissingVersions:
         if has_begun := event.version <= self._last_written(event.stream):
             self._recent[event.stream] = VERSION_MAX  # The same then holds for all its further events.
         return has_begun
+
+    def has_erased(self, stream: str) -> bool:
+        """Return whether an exported event of a stream is erased."""
+        return any(self._read("has_erased", stream))
 
     def first_written(self, stream: str) -> int:
         """Return the version of a stream's first exported event."""

@@ -12,7 +12,7 @@ import pytest
 from client_lab.copied_contexts import Context
 from long_runs import scaled
 
-from rewind import ALL, EventsDeleted, NewEvent
+from rewind import ALL, EventsDeleted, NewEvent, Store
 from rewind.app import Codec, Commands, Erased
 from rewind.cli.sql import parquet
 from rewind.cli.transfer import later_deletions, later_end, line_writer, missing_versions, partition_reads
@@ -220,6 +220,28 @@ def test_the_export_of_a_stream_fails_if_its_events_expire_meanwhile(original, e
     result = export_beside(lambda: original.expire(0, max_age=timedelta(milliseconds=1)), "s1")
 
     assert (result.code, "have expired" in result.err) == (1, True)
+
+
+@pytest.mark.parametrize("words", [[], ["--prefix", "s"], ["--consistency", "any"], ["s1"]], ids=str)
+@pytest.mark.parametrize("rounds", [1, 0])
+def test_an_erasure_that_overtakes_the_export_reaches_all_its_events(
+    original, export_beside, monkeypatch, words, rounds
+):
+    def change():
+        original.append("s1")  # It may be a summary of the erased events.
+        original.store.erase("s1", [1, 2, 3])
+
+    def read_up_to_the_old_end(store, stream, **options):  # A read whose consumer has stalled ends there.
+        return read(store, stream, **{"before": None if "at_least" in options else 4} | options)
+
+    read = Store.read
+    with monkeypatch.context() as patch:
+        patch.setattr(Store, "read", read_up_to_the_old_end)
+        patch.setattr(partition_reads, "RANGE_EVENTS_MAX", 1)
+        patch.setattr(later_end, "ROUNDS_MAX", rounds)
+        result = export_beside(change, *words)
+
+    assert original.copy(result.out)[0].meaning("s1") == original.meaning("s1")
 
 
 @pytest.mark.parametrize("words", [[], ["--keep-positions"]])

@@ -19,6 +19,7 @@ import zmq
 from zmq.utils import z85
 
 from rewind_cluster.errors import InvalidArgumentError
+from rewind_cluster.util.files import sync_directory
 
 KEY_BYTES = 32
 KEY = re.compile(r"[0-9a-f]{64}\Z")
@@ -149,8 +150,4 @@ def write_secret_file(path: Path, text: str) -> None:
 def sync_name(path: Path) -> None:
     """Make a new or renamed file's name outlast a power cut, where its folder can be opened and synced."""
     with suppress(OSError):
-        descriptor = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        sync_directory(path.parent)

@@ -18,6 +18,7 @@ from rewind_cluster.backups.errors import (
 )
 from rewind_cluster.backups.layout import MAGIC
 from rewind_cluster.backups.repository import HiddenFile, OnUnreadable, StoredFile, folder_prefix, report_unreadable
+from rewind_cluster.util.files import sync_directory
 
 TEMPORARY_PREFIX = ".writing-"  # Listings leave out names that begin with a dot.
 ABANDONED_AFTER_S = 3600  # No write of one file takes this long, so its writer was killed.
@@ -98,7 +99,7 @@ class DirectoryRepository:
             finally:
                 temporary.unlink(missing_ok=True)
             for folder in folders:  # A run that created one of them may have been killed before it synced that.
-                _sync_directory(folder)
+                sync_directory(folder)
 
     def delete(self, path: str) -> None:
         """Delete a file, and its folder if that is empty then."""
@@ -106,7 +107,7 @@ class DirectoryRepository:
         target = self._root / path
         with self._errors(f"delete {path}"), suppress(FileNotFoundError):
             target.unlink()
-            _sync_directory(target.parent)  # Chains are deleted newest file first, and a crash must keep that order.
+            sync_directory(target.parent)  # Chains are deleted newest file first, and a crash must keep that order.
             if target.parent != self._root and _has_only_temporary_files(target.parent):
                 _delete_abandoned(target.parent)
                 with suppress(OSError):
@@ -218,16 +219,3 @@ def _delete_abandoned_folders(parent: Path) -> None:
             if time.time() - folder.stat().st_mtime > ABANDONED_AFTER_S and _has_only_temporary_files(folder):
                 _delete_abandoned(folder)
                 folder.rmdir()
-
-
-def _sync_directory(folder: Path) -> None:
-    if os.name != "posix":  # Windows cannot open a directory.
-        return
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # Some network file systems have no such call.
-            raise
-    finally:
-        os.close(descriptor)

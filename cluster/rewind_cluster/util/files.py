@@ -1,5 +1,7 @@
-"""Checks of the small files that a running program reads again when they change, such as keys and certificates."""
+"""Files: checks of small ones that a program reads again when they change, such as keys, and the sync of names."""
 
+import errno
+import os
 import stat
 from pathlib import Path
 
@@ -26,3 +28,17 @@ def irregularity(path: Path) -> str | None:
     if found.st_size > FILE_BYTES_MAX:
         return f"{path} has {found.st_size:,} bytes, too many for such a file"
     return None
+
+
+def sync_directory(folder: Path) -> None:
+    """Make the names in a folder outlast a power cut, where the system and the file system can do that."""
+    if os.name != "posix":  # Windows cannot open a directory.
+        return
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # Some network file systems have no such call.
+            raise
+    finally:
+        os.close(descriptor)

@@ -26,9 +26,7 @@ POLL_S = 0.002  # the delay in noticing that a wait is over
 ATTEMPTS_MAX = 1000  # for one collection, because a finalizer in another thread's collection may hang
 # A full collection stops all threads. The next waits this many times as long, so they take a third of the time at most.
 COLLECTION_SPACING = 2
-SLOWDOWN_MAX = (
-    10  # A collection that takes longer than so many times its CPU time was paused, or a finalizer has waited.
-)
+SLOWDOWN_MAX = 10  # A collection that takes more than so many times its CPU time was paused, or a finalizer has waited.
 ENDING_MAX_S = 1.0  # A thread that takes longer to end is closing a connection whose server does not answer.
 
 

@@ -184,7 +184,7 @@ class Compression:
         return min(len(value), page_bytes // (page_bytes // size) if size < page_bytes else size)
 
     def _compressed(self, value: bytes, ratio_max: float) -> bytes:
-        """Return a value compressed, or the same object if it would then take more than `ratio_max` of its room."""
+        """Return a value compressed, or the same object unless it would then take less than `ratio_max` of its room."""
         if len(value) > PLAIN_BYTES_MAX or is_compressed(value):
             return value
         stored = _contexts.compress(value) + TRAILER

@@ -324,6 +324,26 @@ def test_an_import_that_deletes_can_be_resumed_and_repeated(original, export_bes
     assert "event 1 was deleted" in copy.run("import", tmp_path / "part0").err
 
 
+def test_a_deletion_is_refused_if_lines_of_its_stream_were_removed(original, export_beside, tmp_path):
+    def without_third_event(lines):
+        third = [line for line in lines.splitlines(keepends=True) if '"s2"' in line][2]
+        return lines.replace(third, "")
+
+    def change():
+        original.store.erase("s2", [2])
+        original.store.truncate_stream("s1", 3)
+
+    lines = export_beside(change).out
+    (tmp_path / "lines").write_text(without_third_event(lines), "utf-8")
+    refused = (copy := Context(original.store, original._url, tmp_path)).run("import", tmp_path / "lines")
+    whole, _ = original.copy(lines)
+    edited, _ = original.copy(without_third_event(whole.run("export").out))
+
+    assert (refused.code, "were removed before" in refused.err) == (1, True)
+    assert not next(copy.store.read("s2")).erased
+    assert [each.version for each in edited.store.read("s2") if each.erased] == [2]
+
+
 def test_an_import_deletes_nothing_in_a_stream_that_holds_other_events(original, export_beside, tmp_path):
     (tmp_path / "lines").write_text(export_beside(lambda: original.store.delete_stream("s1")).out, "utf-8")
     other = Context(original.store, original._url, tmp_path)

@@ -11,6 +11,7 @@ from chaos.named import APPLICATION
 from real_nodes.named_site import append_to_all, in_namespaces
 from waiting import until
 
+import rewind
 from rewind.cli.cluster_operator import ClusterOperator
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts")]
@@ -113,26 +114,56 @@ def test_a_node_that_clients_cannot_reach_gets_a_note_and_a_drain_moves_its_part
         append_to_all(store)
 
 
-@in_namespaces(partitions=1)
-def test_after_a_revert_of_all_disks_a_writer_finds_a_leader_with_a_lower_term(site):
-    site.serve()
+def revert_to_a_lower_term(site, store):
+    """Let a store learn a leader of a high term, put back the disks from before, and return that leader."""
     site.kill()
     for node in site.nodes:
         shutil.copytree(node.directory, node.directory.with_suffix(".snapshot"))
     site.serve()
-    with site.connect() as store:
-        for _ in range(3):
-            leader = site.cluster.node(until(lambda: site.leaders(site.nodes[0]).get(1)))
-            site.kill(leader)
-            append_to_all(store)
-            site.start(leader)
-            site.wait_well()
-        last = site.leaders(site.nodes[0])[1]
-        site.kill()
-        for node in site.nodes:
-            shutil.rmtree(node.directory)
-            node.directory.with_suffix(".snapshot").rename(node.directory)
+    for _ in range(3):
+        killed = leader_of(site, site.nodes[0])
+        site.kill(killed)
+        append_to_all(store)
+        site.start(killed)
+        site.wait_well()
+    last = leader_of(site, site.nodes[0])
+    site.kill()
+    for node in site.nodes:
+        shutil.rmtree(node.directory)
+        node.directory.with_suffix(".snapshot").rename(node.directory)
+    return last
 
-        site.start(*(node for node in site.nodes if node.name != last))
+
+def leader_of(site, asked):
+    return site.cluster.node(until(lambda: site.leaders(asked).get(1)))
+
+
+@in_namespaces(partitions=1)
+def test_after_a_revert_of_all_disks_a_writer_finds_a_leader_with_a_lower_term(site):
+    site.serve()
+    with site.connect() as store:
+        last = revert_to_a_lower_term(site, store)
+
+        site.start(*(node for node in site.nodes if node is not last))
+
+        append_to_all(store)
+
+
+@in_namespaces(partitions=1)
+def test_after_a_revert_of_all_disks_a_writer_leaves_a_former_leader_that_now_follows(site):
+    site.serve()
+    with site.connect() as store:
+        last = revert_to_a_lower_term(site, store)
+        others = [node for node in site.nodes if node is not last]
+        cuts = [cut for node in others for cut in site.cut(node, APPLICATION)]
+        site.start(*others)
+        leader_of(site, others[0])
+        site.start(last)
+        assert leader_of(site, last) is not last
+        with pytest.raises(rewind.Unavailable, match=f"connected to node {last.name}"):
+            store.append("s-1", rewind.NewEvent("Happened", b""), timeout=8)
+
+        for cut in cuts:
+            site.network.take(*cut)
 
         append_to_all(store)

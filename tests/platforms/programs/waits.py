@@ -199,7 +199,7 @@ def rewind_import(cluster, _):
 def rewind_backup_list(*_):
     with silent_address() as address:
         os.environ.update(AWS_ENDPOINT_URL=f"http://{address}", AWS_ACCESS_KEY_ID="a", AWS_SECRET_ACCESS_KEY="b")  # noqa: S106
-        os.environ.update(AWS_REGION="us-east-1", AWS_EC2_METADATA_DISABLED="true")
+        os.environ.update(AWS_REGION="us-east-1", AWS_EC2_METADATA_DISABLED="true", AWS_ALLOW_HTTP="true")
         yield partial(command, "backup", "list", "s3://bucket/prefix")
 
 

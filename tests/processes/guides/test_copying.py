@@ -195,7 +195,7 @@ def test_an_import_that_repeats_a_deletion_goes_on_once_its_user_may_delete(live
     shop.append("cart-1", EVENT)
     first = live.admin("--context", "shop", "export", "cart-1")
     shop.delete_stream("cart-1", force=True)
-    (tmp_path / "lines").write_bytes(first.encode() + deleting_line(next(shop.read("cart-1", after=None))))
+    (tmp_path / "lines").write_bytes(first.encode() + deleting_line(next(shop.read("cart-1", after=None)), 1))
     copy = shop.with_context(shop.create_context("copy3").name)
     user = live.user("mover", "--append", "copy3", "--read", "copy3")
     words = "--credentials", user, "--timeout", WAIT_MAX_S, "--context", "copy3", "import", tmp_path / "lines"

@@ -253,7 +253,8 @@ def test_the_examples_of_the_manual_run(url, tmp_path, monkeypatch):
         report = Codec(renamed, names={renamed: "Paid"}).check(store.read("invoice-1"))
         store.append("invoice-2", NewEvent("Ordered", b'{"buyer": "Bob", "at": "2026-03-01T09:00:00Z"}'))
         store.erase("invoice-2", ALL)
-        erased, tombstone = map(page["changed"].decode, store.read("invoice-2"))
+        codec = Codec(page["Placed"], old={"Ordered": page["Placed"]})
+        erased, tombstone = map(codec.decode, store.read("invoice-2"))
 
     assert not report
     [failure] = report.failures

@@ -126,6 +126,10 @@ def test_a_seed_that_mixes_slowness_with_other_faults_is_clean():
     assert run(draw_plan(SEEDS[0])).findings == ()
 
 
+def test_two_candidates_do_not_split_the_vote_for_minutes_over_a_slow_link():
+    assert run(draw_plan(817_325)).findings == ()
+
+
 def test_the_end_of_another_fault_does_not_heal_a_degraded_disk(monkeypatch):
     monkeypatch.setattr("simulator.faults.slowness.MIXES", MIXES[:5])  # The seed then draws that disk.
 

@@ -141,7 +141,17 @@ class Elector:
         if granted and not vote.pre:
             self.vote = sender
             self._timer.voted(self._now_us)
+        elif not vote.pre and self.vote == self.replica and self.leader == NOBODY:
+            self._on_split_vote(sender, vote)
         self._outbox.send_late(sender, VoteReply(vote.term if granted else self.term, granted, vote.pre))
+
+    def _on_split_vote(self, rival: ReplicaId, vote: Vote) -> None:
+        """Let another candidate of our term try first in the next, if its log is newer, or equal with a higher ID."""
+        goes_first = (vote.last_term, vote.last_index, rival) > (self.log.last_term, self.log.last_index, self.replica)
+        if not goes_first or rival in self._disconnected:
+            return
+        if self._timer.yield_to_rival(self._now_us) and self.role is Role.PRE_CANDIDATE:
+            self._become_follower(self.term)
 
     def _on_vote_reply(self, sender: ReplicaId, reply: VoteReply) -> None:
         if sender not in self.membership.members:

@@ -7,7 +7,7 @@ from consensus.group import Group
 
 from rewind_cluster.raft.election_timer import BACKOFF_MAX, FIRST_ANSWERS_TIMEOUTS_MAX, ElectionTimer
 from rewind_cluster.raft.elections import Role
-from rewind_cluster.raft.messages import Vote
+from rewind_cluster.raft.messages import Envelope, Vote
 from rewind_cluster.raft.options import RaftOptions
 
 TIMEOUT_US = RaftOptions().election_timeout_ms * 1000
@@ -54,6 +54,45 @@ def test_two_of_three_elect_a_lasting_leader_over_a_slow_link(delay_ms, noticed)
     term = group.raft(2).term
     group.run(10_000)
     assert group.raft(2).term == term
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_split_votes_end_although_the_delay_exceeds_the_spread_of_the_timeouts(seed):
+    group = SlowGroup(seed)
+    group.elect(1)
+    group.delay_ms = 2500
+
+    group.crash(1)
+    for _ in range(300):
+        if not group.leaders():
+            group.run(1000)
+
+    assert group.leaders()
+    assert group.raft(2).term <= 6
+
+
+@pytest.mark.parametrize(
+    ("elections", "rival", "is_connected", "yields"),
+    [(3, 3, True, True), (2, 3, True, False), (3, 1, True, False), (3, 3, False, False)],
+)
+def test_only_one_of_two_candidates_waits_longer_and_only_once(make_group, elections, rival, is_connected, yields):
+    group = make_group(3)
+    lose_votes(group)
+    raft = group.raft(2)
+    for _ in range(elections):
+        raft.campaign(group.now_us)
+        group.settle()
+    if not is_connected:
+        raft.peer_dropped(rival, group.now_us)
+    vote = Vote(raft.term, raft.log.last_index, raft.log.last_term, False, False)
+    began_us, before_us = group.now_us, raft.deadline_us
+
+    for _ in range(2):
+        raft.step(Envelope(raft.partition, rival, 2, vote), group.now_us)
+        group.now_us += TIMEOUT_US
+
+    assert raft.role is Role.CANDIDATE
+    assert raft.deadline_us - began_us == (before_us - began_us) * (2 if yields else 1)
 
 
 def lose_votes(group):

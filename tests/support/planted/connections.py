@@ -151,6 +151,13 @@ PLANTS = (
         "test_two_of_three_elect_a_lasting_leader_over_a_slow_link",
     ),
     _plant(
+        "no candidate yields",
+        "both candidates of a split vote wait equally long; over a slow link they split it for minutes",
+        Returns(ElectionTimer.yield_to_rival, value=False),
+        ELECTIONS,
+        "test_split_votes_end_although_the_delay_exceeds_the_spread_of_the_timeouts",
+    ),
+    _plant(
         "backoff outlasts its election",
         "a leader does not end the backoff; a split vote in the next failover costs up to eight timeouts",
         Returns(ElectionTimer.election_ended),

@@ -2,7 +2,6 @@
 
 import asyncio
 import gc
-import sqlite3
 import threading
 import weakref
 from contextlib import contextmanager, nullcontext, suppress
@@ -28,6 +27,7 @@ from rewind.app import (
     Reactor,
     Timer,
     Timers,
+    sqlite,
 )
 from rewind.app.base import ended_threads, runtimes
 from rewind.app.base.ended_threads import Anchor, EndedThreads
@@ -200,7 +200,7 @@ def test_a_failing_projection_keeps_no_connections(store, tmp_path, monkeypatch)
         database.calls.append(None)
         in_frame(database.connect())
 
-    with Projection(store, "view", CODEC, lambda: sqlite3.connect(tmp_path / "view"), fail):
+    with Projection(store, "view", CODEC, sqlite(tmp_path / "view"), fail):
         until(lambda: len(database.calls) >= 10)
 
     assert database.peak <= 2

@@ -236,6 +236,8 @@ def test_05_scaling_to_5_3_5_0_and_5_restarts_no_container_and_a_blocked_removal
 
     machine = kube.machine_of("rewind-1")
     kube.run(f"kubectl cordon {machine}", "kubectl delete pod rewind-1")
+    # The controller notices that only after some seconds. A removal that began before would wait for the pod.
+    kube.repeat("kubectl exec rewind-0 -- rewind node remove rewind-3,rewind-4 --dry-run | grep answer")
     assert "is blocked" in kube.refusal(*manual("scale"), REPLICAS=3)
     kube.run(f"kubectl uncordon {machine}")
     assert [node["duty"] for node in kube.well()["nodes"]] == ["active"] * 5

@@ -11,7 +11,7 @@ from simulator.faults.slowness import BUSY, DELAY, DISK, DISTANT, DOWN, LINK, LO
 from simulator.findings import CONSUMER_BEHIND, NO_SERVICE, READS_STARVE, WORK_AT_SLOW_NODE, WRONGLY_SLOW
 from simulator.network import CALM
 from simulator.plan import Fault, Plan
-from simulator.profiles import draw_plan
+from simulator.profiles import campaign_plan, draw_plan
 from simulator.run import run
 from simulator.verdict import Verdict
 
@@ -128,6 +128,10 @@ def test_a_seed_that_mixes_slowness_with_other_faults_is_clean():
 
 def test_two_candidates_do_not_split_the_vote_for_minutes_over_a_slow_link():
     assert run(draw_plan(817_325)).findings == ()
+
+
+def test_a_recovered_partition_gets_its_third_voter_and_then_leaves_a_slow_link():
+    assert run(campaign_plan(1_000_042)).findings == ()
 
 
 def test_the_end_of_another_fault_does_not_heal_a_degraded_disk(monkeypatch):

@@ -66,6 +66,12 @@ def is_cut_off(state: State, raft: Raft, replica: ReplicaId, voters: Collection[
     return len(answering_replicas(state, raft).intersection(voters) - unheard) < majority(len(voters))
 
 
+def needs_own_vote(state: State, raft: Raft) -> bool:
+    """Return whether the responsive voters are no majority without the leader."""
+    others = answering_replicas(state, raft) - {raft.replica}
+    return any(len(others.intersection(voters)) < majority(len(voters)) for voters in raft.membership.voter_sets)
+
+
 def ready_replicas(state: State, raft: Raft) -> set[ReplicaId]:
     """Return responsive voters and caught-up learners; a voter that is being added must have disk space."""
     voters = answering_replicas(state, raft).intersection(raft.membership.voters)

@@ -202,6 +202,22 @@ def test_a_leader_with_hundreds_of_entries_on_its_slow_link_hands_over(world, mo
     assert slow.node.leads == 0
 
 
+@pytest.mark.parametrize(("added_us", "hands_over"), [(1_500_000, False), (200_000, True)])
+def test_a_leader_whose_vote_is_needed_hands_over_only_if_that_vote_would_come_in_time(added_us, hands_over):
+    world = SmallWorld(keep_trace=False, nodes=5, elastic=True).bootstrap()
+    write(world, 2)
+    slow, before = world.leads(1), world.replica(world.leads(1), 1).raft.term
+    next(host for host in world.hosts if host is not slow and world.replica(host, 1)).crash()
+
+    for step in range(1, 11):  # A sudden delay of over an election timeout would make the leader step down.
+        world.network.added_us[slow] = added_us * step // 10
+        write(world, 1)
+    write(world, 20)
+
+    assert slow.node.state.link_speed.is_slow
+    assert (world.leads(1) is not slow, world.replica(slow, 1).raft.term - before) == (hands_over, int(hands_over))
+
+
 @pytest.mark.parametrize(("labels", "is_named"), [({}, True), ({"zone": "far"}, False)])
 def test_a_node_that_restarts_behind_a_slow_link_is_named_unless_it_has_moved(world, labels, is_named):
     slow, other, _ = world.hosts[:3]

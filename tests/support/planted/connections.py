@@ -12,6 +12,7 @@ from rewind_node.network import bulk_monitor
 from rewind_node.network.bulk_monitor import BulkMonitor
 from rewind_node.network.links import Links
 from rewind_node.network.peers import Peers
+from rewind_node.placement.replica_progress import needs_own_vote
 from rewind_node.state.in_sync import InSyncReplicas
 
 BULK = "node/network/test_bulk_monitor.py"
@@ -156,6 +157,13 @@ PLANTS = (
         Returns(ElectionTimer.yield_to_rival, value=False),
         ELECTIONS,
         "test_split_votes_end_although_the_delay_exceeds_the_spread_of_the_timeouts",
+    ),
+    _plant(
+        "transfer needs a slow vote",
+        "a leader behind a very slow link hands over to a node that needs its vote; the partition has no leader",
+        Returns(needs_own_vote, value=False),
+        "node/placement/test_slow_nodes.py",
+        "test_a_leader_whose_vote_is_needed_hands_over_only_if_that_vote_would_come_in_time",
     ),
     _plant(
         "backoff outlasts its election",

@@ -6,7 +6,7 @@ work that others could do, and one behind a slow link leads nothing and says why
 within a time limit. At no time may another node begin to call itself slow, or a slow one name the wrong cause.
 
 A node notices a slow link by comparing it with its usual round trips. So the links are fast for a moment first, because
-all nodes may have restarted while one was slow.
+all nodes may have restarted while one was slow. They also stay fast until a recovered partition has its three voters.
 
 If a node stays down, the majority needs the slow link. Then only this is demanded: every partition takes an append.
 """
@@ -79,6 +79,7 @@ def check_progress(world: World, plan: Plan, workload: Workload) -> list[Finding
     workload.resume()
     if slow_links:
         world.run_while(lambda: not all(map(_has_timed_its_links, slow_links)), world.now_us + LIMIT_US)
+        world.run_while(lambda: any(map(_is_needed_until_a_group_grows, slow_links)), world.now_us + LIMIT_US)
     if slowness.DOWN in kinds:
         return _check_appends_end(world, faults, workload)
     for fault in faults:
@@ -111,6 +112,16 @@ def _has_timed_its_links(host: Host) -> bool:
         return False
     others = [each.node_id for each in started if each is not host]
     return all((host.node.state.link_speed.shortest_us(each) or SLOW_US) < SLOW_US for each in others)
+
+
+def _is_needed_until_a_group_grows(host: Host) -> bool:
+    """Return whether a node is one of fewer than three voters, and a learner is to join them, as after a recovery."""
+    groups = [replica.raft for replica in host.node.state.replicas.values()] if host.node else []
+    return any(
+        raft.replica in voters and len(voters) < min(3, len(raft.membership.members))
+        for raft in groups
+        for voters in raft.membership.voter_sets
+    )
 
 
 def _check_appends_end(world: World, faults: list[Fault], workload: Workload) -> list[Finding]:

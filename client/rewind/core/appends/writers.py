@@ -222,7 +222,7 @@ class Writers:
             self._idle[writer.partition][writer] = None
 
     def _rejected(self, writer: Writer, rejection: Rejection, now_us: int) -> None:
-        """Retry at once at a newer leader, otherwise after a backoff. Terms only increase, so this cannot loop."""
+        """Retry at once at the leader of a later term than the one that was tried, otherwise after a backoff."""
         assert writer.target is not None
         self.has_changes = True
         refuser = writer.target.node_id

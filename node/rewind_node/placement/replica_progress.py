@@ -32,9 +32,12 @@ def _has_log(raft: Raft, progress: Progress) -> bool:
     sent all committed entries. A voter may be *deferred*: the leader commits without it, and delays the entries for it
     (`rewind_cluster.raft.deferred_followers`). Only entries in the log's cache are delayed, so a voter must have been
     sent all older ones.
+
+    A learner's lag counts from the commit index. Behind a slow link, every replica lacks the entries of a round trip.
     """
     sent_before = raft.log.first_cached if progress.voter else raft.commit + 1
-    is_near = progress.next >= sent_before and progress.match >= raft.log.last_index - CAUGHT_UP_LAG_MAX
+    end = raft.log.last_index if progress.voter else raft.commit
+    is_near = progress.next >= sent_before and progress.match >= end - CAUGHT_UP_LAG_MAX
     return is_near and progress.state is ProgressState.REPLICATE
 
 

@@ -202,6 +202,13 @@ def test_a_leader_with_hundreds_of_entries_on_its_slow_link_hands_over(world, mo
     assert slow.node.leads == 0
 
 
+def delay_link(world, host, added_us):
+    """Delay a host's link in steps. A sudden delay of over an election timeout would make a leader step down."""
+    for step in range(1, 11):
+        world.network.added_us[host] = added_us * step // 10
+        write(world, 1)
+
+
 @pytest.mark.parametrize(("added_us", "hands_over"), [(1_500_000, False), (200_000, True)])
 def test_a_leader_whose_vote_is_needed_hands_over_only_if_that_vote_would_come_in_time(added_us, hands_over):
     world = SmallWorld(keep_trace=False, nodes=5, elastic=True).bootstrap()
@@ -209,13 +216,47 @@ def test_a_leader_whose_vote_is_needed_hands_over_only_if_that_vote_would_come_i
     slow, before = world.leads(1), world.replica(world.leads(1), 1).raft.term
     next(host for host in world.hosts if host is not slow and world.replica(host, 1)).crash()
 
-    for step in range(1, 11):  # A sudden delay of over an election timeout would make the leader step down.
-        world.network.added_us[slow] = added_us * step // 10
-        write(world, 1)
+    delay_link(world, slow, added_us)
     write(world, 20)
 
     assert slow.node.state.link_speed.is_slow
     assert (world.leads(1) is not slow, world.replica(slow, 1).raft.term - before) == (hands_over, int(hands_over))
+
+
+def test_one_of_the_last_two_nodes_hands_over_to_the_preferred_leader_only_once_their_link_is_fast_again(world):
+    leader, before = world.leads(1), world.replica(world.leads(1), 1).raft.term
+    down, preferred = (host for host in world.hosts if host.up and host is not leader)
+    down.crash()
+    delay_link(world, leader, 700_000)
+
+    change(world, PlacementChange(1, (preferred.node_id, leader.node_id, down.node_id), pinned=True))
+    world.wait(30 * SECOND_US)
+    assert (world.leader(1), world.replica(leader, 1).raft.term) == (leader, before)
+    world.network.added_us.clear()
+    world.wait(10 * SECOND_US)
+
+    assert world.leader(1) is preferred
+
+
+def test_a_busy_partition_gets_a_third_voter_although_its_leader_stays_behind_a_slow_link(monkeypatch):
+    monkeypatch.setattr("rewind_node.placement.replica_progress.CAUGHT_UP_LAG_MAX", 1)  # One entry stands for 100.
+    world = SmallWorld(keep_trace=False, nodes=5, clients=8, elastic=True).bootstrap()
+    write(world, 2)
+    slow = world.leads(1)
+    others = [host for host in world.hosts if host is not slow and world.replica(host, 1)]
+    down, other = sorted(others, key=lambda host: world.replica(host, CONTROL) is not None)
+    new = next(host for host in world.hosts if not world.replica(host, 1))
+    down.crash()
+    delay_link(world, slow, 700_000)
+
+    for step in range(120):
+        if step == 16:
+            change(world, PlacementChange(1, (other.node_id, slow.node_id, new.node_id), pinned=True))
+        world.begin(world.stream_in(1), client=world.clients[step % 8], timeout=60)
+        world.wait(SECOND_US // 4)
+
+    members = world.replica(other, 1).raft.membership.members.values()
+    assert {member.node for member in members if member.voter} == {other.node_id, slow.node_id, new.node_id}
 
 
 @pytest.mark.parametrize(("labels", "is_named"), [({}, True), ({"zone": "far"}, False)])

@@ -20,12 +20,12 @@ def complete_replicas(state: State, raft: Raft) -> set[ReplicaId]:
     complete = {raft.replica}
     for replica in answering_replicas(state, raft):
         progress = raft.progress(replica)
-        if progress is not None and _has_log(raft, progress):
+        if progress is not None and _has_log(state, raft, progress):
             complete.add(replica)
     return complete
 
 
-def _has_log(raft: Raft, progress: Progress) -> bool:
+def _has_log(state: State, raft: Raft, progress: Progress) -> bool:
     """Return whether a replica lacks few entries, and few bytes: a hundred entries may hold a hundred megabytes.
 
     Appends would stall while a new voter or the target of a leadership transfer catches up. So a learner must have been
@@ -33,10 +33,11 @@ def _has_log(raft: Raft, progress: Progress) -> bool:
     (`rewind_cluster.raft.deferred_followers`). Only entries in the log's cache are delayed, so a voter must have been
     sent all older ones.
 
-    A learner's lag counts from the commit index. Behind a slow link, every replica lacks the entries of a round trip.
+    Behind a slow link, every replica lacks the entries of a round trip. So a learner's lag then counts from the commit
+    index, or a busy partition would never get a new voter.
     """
     sent_before = raft.log.first_cached if progress.voter else raft.commit + 1
-    end = raft.log.last_index if progress.voter else raft.commit
+    end = raft.commit if state.link_speed.is_slow and not progress.voter else raft.log.last_index
     is_near = progress.next >= sent_before and progress.match >= end - CAUGHT_UP_LAG_MAX
     return is_near and progress.state is ProgressState.REPLICATE
 

@@ -87,6 +87,7 @@ class Invariants:
         self._gone: set[tuple[int, ReplicaId]] = set()
         self._here: dict[Host, tuple[int, dict[int, ReplicaId]]] = {}  # in service after the last turn, and its start
         self._groups: dict[tuple[Host, int, int], Group] = {}  # of leaders
+        self._commits: dict[tuple[Host, int], int] = {}  # each leader's commit index at the last look
         self._committed: dict[int, dict[int, Membership]] = {}  # by partition and index, as leaders have seen them
         self._voted: dict[int, set[str]] = {}  # by partition, the nodes whose replicas have ever had a vote
         self._indexes: dict[Host, int] = {}  # of the map that a controller had
@@ -177,6 +178,7 @@ class Invariants:
         raft = replica.raft
         if raft.membership_index <= raft.commit:
             self._committed.setdefault(partition, {})[raft.membership_index] = raft.membership
+        commit_before, self._commits[host, partition] = self._commits.get((host, partition), 0), raft.commit
         group = self._groups.get((host, host.starts, partition))  # A second history may repeat a term.
         if group is not None and group.membership is raft.membership and group.term == raft.term:
             return
@@ -197,9 +199,10 @@ class Invariants:
         since_us = state.now_us - state.options.election_timeout_ms * US_PER_MS
         answered = {voter for voter, progress in group.voters.items() if progress and progress.heard_us > since_us}
         ready = ready_replicas(state, raft) | answered
+        end = commit_before if state.link_speed.is_slow else raft.membership_index - 1
         for voter in set(after.voters).difference(before.voters):
             progress = raft.progress(voter)
-            if progress is None or progress.match < raft.membership_index - 1 - self._lag_max:
+            if progress is None or progress.match < end - self._lag_max:
                 match = progress.match if progress is not None else None
                 self._note(
                     VOTER_WITHOUT_LOG, partition, f"replica {voter} votes with {match} of {raft.log.last_index} entries"

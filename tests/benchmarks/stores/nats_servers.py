@@ -3,6 +3,8 @@
 import asyncio
 import json
 from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
@@ -69,6 +71,8 @@ class NatsServers(Servers):
             self.processes.start([str(program("nats-server")), "-c", str(config)], directory / f"n{number + 1}.log")
         self.processes.wait(lambda: all(map(_is_current, monitors)), "nats-server")
         asyncio.run(self._create_streams())
+        for server in self.address()["servers"]:
+            self.processes.wait(partial(_reaches_all_streams, server), "the streams of nats-server")
 
     async def _create_streams(self) -> None:
         import nats
@@ -135,3 +139,21 @@ def _is_current(monitor: int) -> bool:
     except (URLError, OSError, ValueError):
         return False
     return bool(meta.get("leader")) and meta.get("cluster_size") == SERVERS
+
+
+def _reaches_all_streams(server: str) -> bool:
+    """Return whether a server has learned the way to each stream's leader, which takes a moment after its creation."""
+    import nats
+    from nats.js.errors import BadRequestError, NoStreamResponseError
+
+    async def publish() -> None:
+        async with await nats.connect(server) as connection:
+            for number in range(PARTITIONS):
+                with suppress(BadRequestError):  # The leader refuses it, so the stream stays empty.
+                    await connection.jetstream().publish(f"p{number}.probe", stream="another")
+
+    try:
+        asyncio.run(publish())
+    except NoStreamResponseError:
+        return False
+    return True

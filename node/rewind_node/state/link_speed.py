@@ -30,6 +30,7 @@ class LinkSpeed(SlowScore):
     def __init__(self) -> None:
         super().__init__()
         self.delay_us: int | None = None  # the last sample, if there was an echo
+        self.known_delay_us = 0  # the last sample that had an echo
         self.previous_turn_us = 0  # when the turn before this one began
         self.longest_turn_us = 0  # since the last sample
         self._asked = 0
@@ -74,6 +75,7 @@ class LinkSpeed(SlowScore):
         if not delays_us:
             return
         self.delay_us, network_us = map(median_low, zip(*delays_us, strict=True))
+        self.known_delay_us = self.delay_us
         are_faster = [each * SLOW_FACTOR <= network_us for each in reported_us if each is not None]
         if network_us < SLOW_US:
             self.count(is_slow=False)

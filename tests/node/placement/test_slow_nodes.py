@@ -223,14 +223,15 @@ def test_a_leader_whose_vote_is_needed_hands_over_only_if_that_vote_would_come_i
     assert (world.leads(1) is not slow, world.replica(slow, 1).raft.term - before) == (hands_over, int(hands_over))
 
 
-def test_one_of_the_last_two_nodes_hands_over_to_the_preferred_leader_only_once_their_link_is_fast_again(world):
+@pytest.mark.parametrize("added_us", [700_000, 1_000_000, 1_500_000])  # With the last two, some seconds have no echo.
+def test_one_of_the_last_two_nodes_hands_over_only_once_their_link_is_fast_again(world, added_us):
     leader, before = world.leads(1), world.replica(world.leads(1), 1).raft.term
     down, preferred = (host for host in world.hosts if host.up and host is not leader)
     down.crash()
-    delay_link(world, leader, 700_000)
+    delay_link(world, leader, added_us)
 
     change(world, PlacementChange(1, (preferred.node_id, leader.node_id, down.node_id), pinned=True))
-    world.wait(30 * SECOND_US)
+    world.wait(120 * SECOND_US)
     assert (world.leader(1), world.replica(leader, 1).raft.term) == (leader, before)
     world.network.added_us.clear()
     world.wait(10 * SECOND_US)

@@ -134,11 +134,6 @@ def test_a_recovered_partition_gets_its_third_voter_and_then_leaves_a_slow_link(
     assert run(campaign_plan(1_000_042)).findings == ()
 
 
-@pytest.mark.parametrize("seed", [200_092, 300_075])
-def test_without_a_slow_link_a_new_voter_needs_the_uncommitted_entries_too(seed):
-    assert run(campaign_plan(seed)).findings == ()
-
-
 def test_the_end_of_another_fault_does_not_heal_a_degraded_disk(monkeypatch):
     monkeypatch.setattr("simulator.faults.slowness.MIXES", MIXES[:5])  # The seed then draws that disk.
 

@@ -10,7 +10,7 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.client_messages import Failed, LogIs, ReadLog
 from rewind_cluster.raft.elections import Elector
 from rewind_node.health.status import status
-from rewind_node.placement import leader_transfer
+from rewind_node.placement import leader_transfer, replica_progress
 
 SECOND_US = 1_000_000
 SLOWNESS = 150  # commits take a quarter of a second on average
@@ -258,6 +258,29 @@ def test_a_busy_partition_gets_a_third_voter_although_its_leader_stays_behind_a_
 
     members = world.replica(other, 1).raft.membership.members.values()
     assert {member.node for member in members if member.voter} == {other.node_id, slow.node_id, new.node_id}
+
+
+def test_without_a_slow_link_a_learner_needs_the_uncommitted_entries_too(monkeypatch):
+    monkeypatch.setattr(replica_progress, "CAUGHT_UP_LAG_MAX", 1)
+    monkeypatch.setattr("rewind_node.placement.reconfiguration.must_delay_joint_config", lambda *args: args[2].joint)
+    world = SmallWorld(keep_trace=False, nodes=5, clients=4, elastic=True).bootstrap()
+    leader = world.leads(1)
+    state, raft = leader.node.state, world.replica(leader, 1).raft
+    other = next(host for host in world.hosts if host is not leader and world.replica(host, 1))
+    new = next(host for host in world.hosts if not world.replica(host, 1))
+    change(world, PlacementChange(1, (leader.node_id, other.node_id, new.node_id), pinned=True))
+    write(world, 5)
+    world.wait(SECOND_US)
+    learner = world.replica(new, 1).raft.replica
+    assert learner in replica_progress.complete_replicas(state, raft) - set(raft.membership.voters)
+
+    world.network.added_us = {host: 200_000 for host in world.hosts if host is not leader}
+    for client in world.clients:
+        world.begin(world.stream_in(1), client=client)
+        world.wait(SECOND_US // 20)
+
+    assert raft.progress(learner).match == raft.commit < raft.log.last_index - 1
+    assert learner not in replica_progress.complete_replicas(state, raft)
 
 
 @pytest.mark.parametrize(("labels", "is_named"), [({}, True), ({"zone": "far"}, False)])

@@ -66,6 +66,16 @@ def test_a_seed_takes_the_same_course_in_every_process() -> None:
     assert hash_of_run(1) == hash_of_run(2)
 
 
+@pytest.mark.slow
+def test_a_seed_takes_the_same_course_without_the_native_module() -> None:
+    def hash_of_run(first_line: str) -> str:
+        command = [sys.executable, "-c", first_line + PROGRAM.format(seed=10_001)]
+        environment = os.environ | {"PYTHONPATH": str(SUPPORT)}
+        return subprocess.run(command, env=environment, check=True, capture_output=True, text=True).stdout
+
+    assert hash_of_run("") == hash_of_run("import sys; sys.modules['rewind_cluster.fast._fast'] = None")
+
+
 def test_sources_of_different_names_or_seeds_are_different() -> None:
     drawn = [source(seed, name).random() for seed, name in ((1, "a"), (1, "b"), (2, "a"), (1, "a"))]
 

@@ -15,9 +15,9 @@ from rewind_cluster.names import CONTROL
 
 SUPPORT = Path(__file__).parents[1] / "support"
 PROGRAM = """
-from simulator.profiles import draw_plan
+from simulator.profiles import campaign_plan
 from simulator.run import run
-print(run(draw_plan({seed})).trace_hash)
+print(run(campaign_plan({seed})).trace_hash)
 """
 
 

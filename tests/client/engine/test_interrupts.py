@@ -33,7 +33,10 @@ class Interrupt:
     def __init__(self, points, below):
         self.left, self.below = points, below
 
-    def __call__(self, frame, event, _):
+    def __call__(self, frame, event, function):
+        # From Python 3.14 on, a profiler sees a lock's `__enter__` return before the `with` is set up to release it.
+        if event == "c_return" and function.__name__ == "__enter__":
+            return
         # A generator is also called when it is collected, and Python ignores an exception there.
         if event != "c_return" and (event != "call" or frame.f_code.co_flags & inspect.CO_GENERATOR):
             return

@@ -144,6 +144,7 @@ def test_all_waiters_fail_when_a_blocking_store_breaks_down(server: Any, break_c
             lambda: next(group),
         )
     ]
+    until(lambda: len(store._engine._pending.calls) >= 3)  # A call that comes later is refused with `Closed`.
 
     break_core()
     store.close(timeout=0.1)

@@ -1,28 +1,23 @@
-"""Messages and log records as the released versions encode them.
+"""Log records as the released versions encode them.
 
-Each line in `released/` has a protocol or `record`, a name, and bytes in hex. They were recorded from the nodes and
-clients of 0.1.0 (commit 41c5a41), 0.2.0 (d529d19), 0.3.0 (7625bc7) and 0.4.0 (d81bf0d) in those commits' own tests and
+Each line in `released/` has a record's name, and its bytes in hex. They were recorded from the nodes
+of 0.1.0 (commit 41c5a41), 0.2.0 (d529d19), 0.3.0 (7625bc7) and 0.4.0 (d81bf0d) in those commits' own tests and
 simulations, one sample for each shape. Never change a line: add a file for a new release.
 """
 
 from pathlib import Path
 
-import msgpack
 import pytest
 
 from rewind_cluster import control_records, group_records, records
 from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.deletion import records as deletions
-from rewind_cluster.protocol.client_messages import CLIENT_CODEC
 from rewind_cluster.protocol.nodes import NodeInfo
-from rewind_cluster.protocol.peer_messages import PEER_CODEC
 from rewind_cluster.records import RecordKind, pack_record, unpack_record
-from rewind_cluster.wire import ENCODER, convert
-from rewind_node.admin.lookups import LOOKUP_CODEC
+from rewind_cluster.wire import convert
 from rewind_node.partition.applied import pending_deletions, snapshots
 
-CODECS = {"client": CLIENT_CODEC, "peer": PEER_CODEC, "lookup": LOOKUP_CODEC}
 RECORD_CODECS = {
     RecordKind.SESSION: (records.unpack_session, records.pack_session),
     RecordKind.REFUSAL: (records.unpack_refusal, records.pack_refusal),
@@ -42,14 +37,7 @@ PAYLOAD_READERS = {
 @pytest.fixture(params=["0.1.0", "0.2.0", "0.3.0", "0.4.0"])
 def samples(request):
     lines = (Path(__file__).parent / "released" / f"{request.param}.txt").read_text("ascii").splitlines()
-    return [(kind, name, bytes.fromhex(digits)) for kind, name, digits in map(str.split, lines)]
-
-
-def without_new_fields(today, released):
-    """Return a value with each array cut to the length that it had in the release."""
-    if type(today) is list and type(released) is list:
-        return list(map(without_new_fields, today, released))
-    return today
+    return [(name, bytes.fromhex(digits)) for name, digits in map(str.split, lines)]
 
 
 def repacked(record):
@@ -67,17 +55,6 @@ def repacked(record):
     return pack_record(record.kind, control_records.unpack_change(record.kind, record.payload))
 
 
-def test_a_released_message_is_encoded_alike_except_for_new_trailing_fields(samples):
-    for protocol, name, frame in samples:
-        if protocol != "record":
-            message = CODECS[protocol].decode(frame)
-            today, released = (msgpack.unpackb(each, strict_map_key=False) for each in (ENCODER.encode(message), frame))
-
-            assert type(message).__name__ == name
-            assert ENCODER.encode(without_new_fields(today, released)) == frame, name
-
-
 def test_a_released_record_is_written_again_byte_for_byte(samples):
-    for kind, name, packed in samples:
-        if kind == "record":
-            assert repacked(unpack_record(packed)) == packed, name
+    for name, packed in samples:
+        assert repacked(unpack_record(packed)) == packed, name

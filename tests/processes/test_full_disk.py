@@ -327,7 +327,7 @@ def test_a_node_that_the_last_release_left_without_a_free_byte_starts_with_the_r
 def draft_bytes(node: LocalNode) -> int:
     """Return the size of a defragmentation's new file, or 0 if there is none."""
     with suppress(FileNotFoundError):
-        return (node.directory / "shard-0.defrag" / "data.mdb").stat().st_size
+        return (node.directory / "shard-0/defrag" / "data.mdb").stat().st_size
     return 0
 
 

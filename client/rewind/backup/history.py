@@ -14,7 +14,7 @@ concurrent run's newer file would look like a rollback.
 A copy of a cluster, started from its disks, has the same ID too. If both write to one repository, each fails this check
 at the other's files. It is no rollback if the cluster's nodes have run without a break since before such a file's time.
 
-Otherwise, or with nodes of 0.3.0, a run cannot tell the two apart.
+Otherwise a run cannot tell the two apart.
 """
 
 from collections.abc import Sequence

@@ -72,11 +72,11 @@ class CatchUps:
 
 def _far_behind(status: Status) -> Iterator[tuple[str, int, int, int]]:
     """Yield node name, partition, applied index and commit index of each replica that is catching up."""
-    unready = {node.get("name") for node in status.get("nodes", ()) if node.get("reasons")}
-    for row in status.get("partitions", ()):
-        for replica in row.get("replicas", ()):
-            applied, commit = replica.get("applied"), row.get("commit")
-            is_catching_up = not replica.get("in_sync") or replica["node"] in unready
-            is_serving = replica.get("role") not in ("quarantined", "stopped")
+    unready = {node["name"] for node in status["nodes"] if node["reasons"]}
+    for row in status["partitions"]:
+        for replica in row["replicas"]:
+            applied, commit = replica["applied"], row["commit"]
+            is_catching_up = not replica["in_sync"] or replica["node"] in unready
+            is_serving = replica["role"] not in ("quarantined", "stopped")
             if is_catching_up and is_serving and None not in (applied, commit) and commit - applied >= LAG_ENTRIES_MIN:
                 yield replica["node"], row["partition"], applied, commit

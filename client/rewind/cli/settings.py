@@ -30,7 +30,7 @@ def settings(options: Options, name: str | None, value: str | None, *, dry_run: 
 
 def _show(options: Options, name: str | None) -> None:
     with ClusterOperator(options.target) as operator:
-        values = listed_status(operator).get("settings", {})
+        values = listed_status(operator)["settings"]
     if name is not None and name not in values:
         raise click.UsageError(f"there is no setting {name!r}; the settings are {', '.join(values)}")
     if options.as_json:

@@ -21,9 +21,9 @@ class Permission(StrEnum):
     READ = "read"
     APPEND = "append"
     CONSUME = "consume"  # This includes reading, because members of a group subscribe like readers.
-    DELETE = "delete"  # This includes reading and appending. It exists from feature level 5 on.
+    DELETE = "delete"  # This includes reading and appending.
     ADMINISTER = "administer"  # This includes all other permissions.
-    BACKUP = "backup"  # reading every log, from feature level 5 on
+    BACKUP = "backup"  # reading every log
 
 
 # The first permission of each pair includes the second.

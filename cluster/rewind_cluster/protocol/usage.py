@@ -56,7 +56,7 @@ class NodeUsage(Row, frozen=True):
 
 @message(CLIENT_CODEC, 86)
 class GetUsage:
-    """Asks a node of level 9 or more for its part of the usage of these contexts."""
+    """Asks a node for its part of the usage of these contexts."""
 
     request: int
     names: Names  # up to 100

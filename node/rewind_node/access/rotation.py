@@ -34,7 +34,7 @@ class Step(NamedTuple):
 
 
 def new_key(reports: Reports) -> str:
-    """Return the public key that is being rotated in, "" if no file records one. Nodes of 0.2.0 do not report it."""
+    """Return the public key that is being rotated in, "" if no file records one."""
     return max(((report.revision, report.new) for report in reports.values() if report.new), default=(0, ""))[1]
 
 
@@ -97,7 +97,7 @@ def _copy_line(state: State, keyed: Reports) -> str:
     """Return the advice for nodes whose key files differ. It names the newest file if the revisions identify it."""
     files = list(_nodes_by_file(keyed).values())
     revisions = [max(keyed[node].revision for node in nodes) for nodes in files]
-    # Version 0.2.0 neither writes nor reports revisions, so a file with revision 0 may be the newest. It is taken to be
+    # A key file of 0.2.0 has no revision, so one with revision 0 may be the newest. It is taken to be
     # the older one only if the highest revision is 1.
     if revisions.count(max(revisions)) > 1 or (0 in revisions and max(revisions) > 1):
         groups = " and ".join(sorted(f"({_names(state, nodes)})" for nodes in files))

@@ -80,7 +80,7 @@ class OutdatedLogs:
         """Mark the logs that are committed beyond the end of their leaders'. Those leaders must be known as current."""
         for partition, (_, row) in leaders.items():
             repair = self._state.repairs.get(partition)
-            if repair and not repair.diverged and 0 < row.last_index < repair.committed:  # 0 is from before 0.8.0.
+            if repair and not repair.diverged and row.last_index < repair.committed:
                 self._diverged(repair, row.last_index + 1)
 
     def _diverged(self, repair: Repair, index: int) -> None:

@@ -2,8 +2,7 @@
 
 A link reaches one address of a name, and a node that meets itself there knows nothing about the others. So an empty
 node dials them all, and joins a cluster that answers at any. If only empty nodes answer, the seed stands for the one
-at its first address, so that only one of them bootstraps. Nodes before 0.11.0 choose the same one, because they dial
-the addresses in that order. An address that stays silent is ignored.
+at its first address, so that only one of them bootstraps. An address that stays silent is ignored.
 """
 
 from rewind_cluster.bootstrap import NODES_MAX

@@ -1,7 +1,7 @@
 """Key usage: the keys and clients that each node has seen since its start. Nodes exchange this in `PeerAccess`.
 
 A running client learns addresses and keys from the nodes, so an outdated credentials file fails only at its next start.
-Clients from 0.3.0 on therefore report the first nine of its `servers`. `rewind node remove`, `rewind node replace` and
+Clients therefore report the first nine of its `servers`. `rewind node remove`, `rewind node replace` and
 the `security:` lines of the status name the users whose `servers` include a node that is leaving, has left or has
 moved. Renew such a file, or edit it and restart the application. An address that no node has ever advertised, such as a
 load balancer's, is assumed to work. Those in a URL or in `REWIND_SERVERS` are not checked.
@@ -47,7 +47,6 @@ class AccessReport(msgspec.Struct, frozen=True, array_like=True):
     keyless: int
     keyless_named: list[str]
     key_usage: dict[str, KeyUse]  # the last use of each user key
-    # Nodes of 0.2.0 neither send nor read the rest.
     new: str = ""  # the key that is being rotated in
     revision: int = 0  # the revision of the key file
     certificate_expires_s: int | None = None

@@ -503,19 +503,16 @@ def test_a_slow_consumer_whose_node_dies_waits_for_half_a_window(one: Any, monke
     assert positions(watcher) == list(range(1, 401))
 
 
-def test_what_is_consumed_is_reported_at_the_latest_when_nothing_is_left(one: Any) -> None:
+def test_a_small_amount_that_is_consumed_at_the_newest_position_costs_no_message(one: Any) -> None:
     watcher = one.subscribe(eager=False)
     add(one, 5)
     (node,) = serving(one)
 
-    watcher.take(4)
-    one.settle()
-    told_early = [message for message in node.hears if isinstance(message, Consumed)]
     watcher.take()
     one.settle()
 
-    assert told_early == []
-    assert [message.through for message in node.hears if isinstance(message, Consumed)] == [5]
+    assert positions(watcher) == [1, 2, 3, 4, 5]
+    assert not any(isinstance(message, Consumed) for message in node.hears)
 
 
 def test_a_subscription_that_had_to_resubscribe_must_catch_up_again(one: Any) -> None:

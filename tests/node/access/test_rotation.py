@@ -55,7 +55,7 @@ def rotation_of(keyed, tmp_path):
     return Rotation(keyed, path)
 
 
-def connect(keyed, key, cluster_keys, servers=None):
+def connect(keyed, key, cluster_keys, servers=()):
     client = keyed.client("shop", key)
     client.file = msgspec.msgpack.encode(LoadedFile("shop", key, cluster_keys, False, servers))
     client.hello(keyed.host)
@@ -107,7 +107,7 @@ def test_a_swap_that_is_taken_back_never_leads_to_a_drop(keyed, tmp_path):
     assert rotation.output()[0] == "swap"
 
 
-@pytest.mark.parametrize("revision", [0, 3], ids=["a node of 0.2.0", "a step taken on two nodes"])
+@pytest.mark.parametrize("revision", [0, 3], ids=["a file of 0.2.0", "a step taken on two nodes"])
 def test_no_file_is_called_newer_where_that_is_not_known(three, tmp_path, revision):
     rotation = rotation_of(three, tmp_path)
     n1, n2, n3 = (host.state.keyring for host in rotation.hosts)

@@ -12,11 +12,11 @@ from signal import SIGCONT, SIGSTOP
 
 from chaos.client import CLIENTS_MAX
 from chaos.network import Network
-from chaos.workload_data import WITH_DELETIONS, WITHOUT_MARKS
+from chaos.workload_data import WITH_DELETIONS
 from rewind_node.tools.local.parent_death import dying_with_this_process
 
 TESTS = Path(__file__).parents[1]
-SOURCES = ("tests/support", "client", "cluster", "node", "tests")  # of a checkout; 0.1.0 has the harness in the last
+SOURCES = ("tests/support", "client", "cluster", "node")  # of a checkout
 KINDS = ("asyncio", "blocking", "asyncio", "blocking")
 LIVES_MAX = 100
 RESTART_S = 1.0
@@ -75,7 +75,6 @@ class Fleet:
         seed: int,
         pause_ms: int,
         bug: str,
-        marks: bool = True,
         deletions: bool = False,
     ) -> None:
         self.clients = [
@@ -88,8 +87,7 @@ class Fleet:
         self._seed = seed
         self._pause_ms = pause_ms
         self._bug = bug
-        self._variables = {"PYTHONFAULTHANDLER": "1", WITHOUT_MARKS: "" if marks else "1"}
-        self._variables[WITH_DELETIONS] = "1" if deletions else ""
+        self._variables = {"PYTHONFAULTHANDLER": "1", WITH_DELETIONS: "1" if deletions else ""}
 
     @property
     def journals(self) -> list[Path]:

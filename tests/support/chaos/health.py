@@ -107,7 +107,7 @@ class HealthWatch:
         while not self._stopping.wait(POLL_S):
             asked_s = time.monotonic()
             status = self._world.cluster.status_of(node) if node.running else None
-            if status is None or "well" not in status:  # versions before 0.3.0 make no such promise
+            if status is None:
                 since_s = None
                 continue
             since_s = (since_s or time.monotonic()) if status["well"] else None

@@ -201,7 +201,7 @@ class _Reader:
 
     def scanned(self, fields: Line) -> None:
         """Read the record of a `read_all` in one partition."""
-        who, (after, events, marks, newest, types, *rest) = fields[:6], fields[6:]  # older clients write fewer
+        who, (after, events, marks, newest, types, *rest) = fields[:6], fields[6:]
         done = ScanDone(
             *who,
             after,

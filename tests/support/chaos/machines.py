@@ -143,7 +143,7 @@ def _build(
     program = program_with(in_nodes, directory if shape.deletions else None) if in_nodes or shape.deletions else PROGRAM
     cluster = Cluster(nodes, shape.partitions, net, shim, program, shape.another, rolling=shape.rolling)
     stack.callback(cluster.kill)
-    settings = {"seed": seed, "pause_ms": shape.pause_ms, "marks": not cluster.mixed, "deletions": shape.deletions}
+    settings = {"seed": seed, "pause_ms": shape.pause_ms, "deletions": shape.deletions}
     fleet = Fleet(shape.clients, cluster.servers, directory, net, **settings, bug=bug if in_clients else "")
     for client in fleet.clients[: shape.clients // 2]:
         client.checkout = shape.clients_of

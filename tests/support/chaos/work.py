@@ -4,7 +4,6 @@ It learns stream versions only from replies, its own and those of the other work
 """
 
 import asyncio
-import os
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -23,7 +22,6 @@ from chaos.workload_data import (
     HOT,
     ORDERED_CONTEXT,
     PADDINGS,
-    WITHOUT_MARKS,
     hot_stream,
     new_event,
     together,
@@ -52,8 +50,7 @@ READ_ALL_EVENTS = 150
 READ_BACK = 20  # versions behind the newest that is known
 
 KINDS = {"append": 40, "batch": 8, "many": 9, "burst": 4, "read": 22, "version": 12, "read_all": 2}
-if not os.environ.get(WITHOUT_MARKS):
-    KINDS |= {"marked": 6, "mark": 3}
+KINDS |= {"marked": 6, "mark": 3}
 
 
 def now_us() -> int:

@@ -15,7 +15,6 @@ MARKER = b"an event of a chaotic run: "  # where bits are flipped on disk
 LAST = "last"  # metadata of the events that end a run
 HOT = 12  # streams that all clients append to, in each context: some in every partition
 EPOCH_S = 10  # the hot streams change this often, because long streams would take too long to read
-WITHOUT_MARKS = "CHAOS_WITHOUT_MARKS"  # an environment variable for mixed clusters: 0.1.0 has no tracking marks
 WITH_DELETIONS = "CHAOS_WITH_DELETIONS"  # an environment variable that adds a deleting worker to each client process
 PADDINGS = (0, 0, 0, 0, 200, 3000)
 

@@ -207,7 +207,8 @@ class FakeGroups:
                 MemberRow(member, known.label, known.holds, assigned.get(member, []), str(known.wanted))
                 for member, known in self.members.get((message.context, message.group), {}).items()
             ]
-        return GroupsAre(message.request, rows, members)
+        unsettled = [[(row.checkpoint + 1, row.head)] * (row.head > row.checkpoint) for row in rows]
+        return GroupsAre(message.request, rows, members, unsettled=unsettled if message.stream else None)
 
     @staticmethod
     def _row(name: str, group: FakeGroup, head: int) -> GroupRow:

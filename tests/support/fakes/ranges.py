@@ -156,7 +156,7 @@ class FakeFeeds:
 
     def _range(self, number: int, served: FakeSubscription, through: int, newest: int, now_us: int) -> list[Frames]:
         frame = rows_of(self._node.cluster, served.wanted, served.through, through)
-        message = EventsAre(number, served.through, through, newest)
+        message = EventsAre(number, served.through, through, newest, current_us=now_us)
         served.said_us, served.through = now_us, through
         if len(frame) > 1:
             served.sent.append((through, len(frame) + MESSAGE_BYTES))

@@ -9,7 +9,7 @@ from real_nodes.releases import RELEASES
 
 ROOT = Path(__file__).parents[3]
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"]
-OLD_VERSION, OLD_RELEASE = "0.12.0", "ba54d1eaba51b9c11efe9117f912dcd584066364"
+OLD_VERSION, OLD_RELEASE = list(RELEASES.items())[-1]
 
 
 def command_lines(text: str) -> list[str]:

@@ -2,7 +2,7 @@
 
 An event may be erased, deleted or expire while its copy waits in a buffer. So each copy has a lease, which ends
 `COPY_AGE_MAX_US` after the copy was last known to be current. An event whose lease has ended is read again when its
-turn comes. That needs nothing of the nodes but reads, so it also works with older ones.
+turn comes. That needs nothing of the nodes but reads.
 
 A feed's messages renew the lease of all its copies as long as nothing is deleted in the partition. So a slow subscriber
 reads events again only after a deletion, or when it has no contact with an up-to-date replica.

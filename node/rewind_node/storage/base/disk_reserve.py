@@ -16,7 +16,7 @@ Freed pages count only while the file system itself has an eighth of the reserve
 
 A node with less than five reserves free reports its space once a second. A leader accepts a batch of over 2 MiB only if
 it leaves a majority three quarters of the reserve, and tombstones and new sessions only down to halfway between the
-followers' limit for events and a sixth. It counts both until the next report. Followers before 0.10.0 pass both checks.
+followers' limit for events and a sixth. It counts both until the next report.
 
 Compaction needs about 3 MB of working room. Apart from that and tombstones, no deletion or expiry makes the file grow.
 A node keeps 4 MiB allocated, so only a larger commit fails on a full disk, unless the file system copies on write.

@@ -54,6 +54,8 @@ def _explained(what: str, code: int) -> AddressUnavailableError | UsageError:
 def admit(descriptor: int, *, admitted: bool) -> None:
     """Allow new connections to a listening socket, or have the kernel drop them. Existing ones are unaffected.
 
+    For a connected socket, it allows or drops that connection's packets.
+
     Dropped clients retry by themselves. ZeroMQ can only unbind, which also closes existing connections, and recent
     kernels let only privileged processes filter a TCP socket. So the socket demands the highest time to live
     (RFC 5082), which packets of ordinary clients do not have. Only Linux can do that, so elsewhere none is dropped.
@@ -68,3 +70,12 @@ def admit(descriptor: int, *, admitted: bool) -> None:
             listening.setsockopt(socket.IPPROTO_IPV6, IPV6_MINHOPCOUNT, ttl_min)
     finally:
         listening.detach()
+
+
+def local_port(descriptor: int) -> int:
+    """Return the port at this end of one of ZeroMQ's TCP sockets."""
+    borrowed = socket.socket(fileno=descriptor)
+    try:
+        return int(borrowed.getsockname()[1])
+    finally:
+        borrowed.detach()

@@ -9,9 +9,11 @@ from fakes.cluster import NODE_CLOCK_AHEAD_US, FakeCluster
 from rewind.core.base import request_types
 from rewind.core.base.connection import Connection
 from rewind.core.base.rows import Filter
+from rewind.core.pool import request_queue
 from rewind.core.reading import seek
 from rewind.errors import (
     AccessDenied,
+    Closed,
     ContextNotFound,
     DeadlineExceeded,
     InvalidArgument,
@@ -367,3 +369,78 @@ def test_an_error_counts_the_nodes_of_a_wide_cluster_and_names_each_problem_once
         "10 more addresses are not ready",
         "connected to 12 nodes",
     ]
+
+
+def flood(lab, count, stream="s", timeout=None):
+    requests = [version_of(lab, stream, timeout=timeout) for _ in range(count)]
+    for request in requests:
+        lab.core.request(request, lab.now_us)
+    lab.settle()
+    return requests
+
+
+def asked_for(node):
+    return [message.stream for message in node.hears if isinstance(message, GetVersion)]
+
+
+@pytest.fixture
+def narrow(lab, monkeypatch):
+    monkeypatch.setattr(request_queue, "REQUESTS_IN_FLIGHT_MAX", 4)
+    lab.leading().paused = True
+    return lab
+
+
+def test_requests_beyond_the_limit_wait_for_room_and_end_in_order(narrow):
+    node, requests = narrow.leading(), flood(narrow, 20)
+    in_flight = sum(len(each.requests) for each in narrow.core._connections)
+
+    narrow.resume(node)
+    narrow.settle()
+
+    assert (in_flight, narrow.ended) == (4, requests)
+    assert not any(request.error for request in requests)
+
+
+def test_a_flood_of_reads_does_not_keep_another_partition_of_the_node_waiting(narrow):
+    node, own = narrow.leading(), narrow.cluster.partition_of("s")
+    other = next(name for name in map(str, range(99)) if narrow.cluster.partition_of(name) != own)
+    narrow.cluster.elect(narrow.cluster.partition_of(other), node)
+    narrow.ask(request_types.get_map(TEN_S))
+    flood(narrow, 100)
+    flood(narrow, 1, other)
+
+    narrow.resume(node)
+    narrow.settle()
+
+    assert asked_for(node).index(other) < 8
+
+
+def test_held_requests_follow_a_new_leader(narrow):
+    old, requests = narrow.leading(), flood(narrow, 20)
+
+    narrow.crash(old)
+    narrow.cluster.elect(
+        narrow.cluster.partition_of("s"), next(each for each in narrow.cluster.nodes if each is not old)
+    )
+    narrow.run(*requests)
+
+    assert not any(request.error for request in requests)
+
+
+def test_a_held_request_ends_at_its_deadline_and_names_the_limit(narrow):
+    flood(narrow, 4)
+    (late,) = flood(narrow, 1, timeout=0.1)
+
+    narrow.advance(200_000)
+
+    assert isinstance(late.error, DeadlineExceeded)
+    assert "earlier requests to its node were still in flight" in str(late.error)
+    assert not narrow.core._requests.held
+
+
+def test_closing_ends_held_requests(narrow):
+    requests = flood(narrow, 20)
+
+    narrow.core.abandon()
+
+    assert all(isinstance(request.error, Closed) for request in requests)

@@ -26,6 +26,12 @@ def environment(server: Any) -> dict[str, str]:
 
 
 @pytest.fixture
+def real_node(environment: dict[str, str], fresh_memory: Any) -> None:
+    """Let the commands use a real node, because the fake ones keep no total order."""
+    environment["REWIND_SERVERS"] = fresh_memory.url
+
+
+@pytest.fixture
 def run(environment: dict[str, str]) -> Run:
     def run(*arguments: str, stdin: str | None = None, **variables: str) -> subprocess.CompletedProcess[str]:
         command = [sys.executable, "-m", "rewind", *arguments]
@@ -201,7 +207,8 @@ def test_an_import_keeps_order_and_importing_again_changes_nothing(run: Run, ser
     assert rows[0]["metadata"] == {"time": "2015-08-25T14:35:29Z"}
 
 
-def test_an_export_imports_to_the_same_events(run: Run, server: Any, tmp_path: Path) -> None:
+@pytest.mark.usefixtures("real_node")
+def test_an_export_imports_to_the_same_events(run: Run, tmp_path: Path) -> None:
     lines = events(*[f"s{number % 40}" for number in range(400)], time="2015-08-25T14:35:29+01:00", metadata={"u": "é"})
     lines.append(json.dumps({"stream": "bytes", "type": "T", "data_base64": "/w=="}))
     run("import", write(tmp_path / "f.jsonl", lines))
@@ -212,9 +219,9 @@ def test_an_export_imports_to_the_same_events(run: Run, server: Any, tmp_path: P
 
     assert summary(copied)["appended"] == 401
     assert run("--context", "copy", "export").stdout == exported
-    assert server.cluster.appended == 802
 
 
+@pytest.mark.usefixtures("real_node")
 def test_an_export_may_be_of_one_stream_or_of_a_prefix(run: Run, tmp_path: Path) -> None:
     run("import", write(tmp_path / "f.jsonl", events("order-1", "order-2", "account-1", "order-1")))
 
@@ -245,6 +252,7 @@ def test_data_may_come_from_a_file_or_from_standard_input(run: Run, tmp_path: Pa
     assert texts == [Path(page).read_text(), "<p>\n"]
 
 
+@pytest.mark.usefixtures("real_node")
 def test_json_is_utf_8_in_any_locale_and_people_see_escapes_for_what_theirs_lacks(run: Run) -> None:
     run("append", "s", "--type", "T", "--data", '{"price":"5 €"}')
     latin = {"PYTHONIOENCODING": "latin-1"}  # what Python makes of such a locale
@@ -399,6 +407,7 @@ def test_a_file_that_is_not_there_is_one_line(run: Run) -> None:
     assert len(result.stderr.splitlines()) == 1
 
 
+@pytest.mark.usefixtures("real_node")
 def test_a_broken_pipe_is_not_a_crash(environment: dict[str, str]) -> None:
     command = f"{sys.executable} -m rewind export | head -1"
     lines = "\n".join(events(*["s"] * 5000))

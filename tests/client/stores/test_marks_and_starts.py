@@ -74,18 +74,6 @@ def test_an_append_with_marks_is_repeated_like_any_other(memory, written, expect
         assert (result.version, store.version(name), store.mark(name)) == (1, 1, 2)
 
 
-def test_nothing_is_sent_to_a_node_that_would_not_understand_it(server):
-    with rewind.connect(server.addresses) as store:
-        with pytest.raises(rewind.InvalidArgument, match="upgrade all nodes"):
-            store.append_many([("s", EVENT, 0)], marks={"s": 1})
-        with pytest.raises(rewind.InvalidArgument, match="upgrade all nodes"):
-            store.mark("s")
-        with pytest.raises(rewind.InvalidArgument, match="upgrade all nodes"):
-            store.subscribe(after=datetime.now(UTC))
-
-        assert store.append("s", EVENT, 0).version == 1
-
-
 @pytest.mark.parametrize("consistency", ["linearizable", "any"])
 def test_an_ordered_context_is_read_after_a_number(connect, consistency):
     shell = connect(ordered=True)

@@ -10,6 +10,7 @@ from random import Random
 
 from chaos.faults.disk_faults import KINDS as DISK_KINDS
 from chaos.faults.environment_faults import KINDS as ENVIRONMENT_KINDS
+from chaos.faults.flood_faults import KINDS as FLOOD_KINDS
 from chaos.faults.kinds import Capability, Fault, Kind
 from chaos.faults.lasting_faults import KINDS as LASTING_KINDS
 from chaos.faults.moving_faults import KINDS as MOVING_KINDS
@@ -18,7 +19,8 @@ from chaos.faults.other_faults import KINDS as OTHER_KINDS
 from chaos.faults.process_faults import KINDS as PROCESS_KINDS
 from chaos.faults.process_faults import ROLLING
 
-KINDS = (*PROCESS_KINDS, *NETWORK_KINDS, *DISK_KINDS, *OTHER_KINDS, *ENVIRONMENT_KINDS)  # all that can be short
+# All kinds that can be short.
+KINDS = (*PROCESS_KINDS, *NETWORK_KINDS, *DISK_KINDS, *OTHER_KINDS, *ENVIRONMENT_KINDS, *FLOOD_KINDS)
 ALL_KINDS = (*KINDS, *MOVING_KINDS, *LASTING_KINDS)
 WARM_UP_S = 3.0
 GAPS_S = (0.5, 4.0)

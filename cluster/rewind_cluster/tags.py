@@ -80,7 +80,7 @@ def check_tags(tags: object) -> Tags:
     if not isinstance(tags, (tuple, list)):
         raise InvalidArgumentError(f'tags is of type {type(tags).__name__}, not a list like ["course:7"]')
     if len(tags) > EVENT_TAGS_MAX:
-        raise TooLargeError(f"{len(tags)} tags are over the limit of {EVENT_TAGS_MAX} for an event")
+        raise TooLargeError(f"an event's tags are over the limit of {EVENT_TAGS_MAX}")
     return tuple(map(check_tag, tags))
 
 

@@ -129,6 +129,13 @@ def test_what_is_over_a_limit_is_too_large(events: Any) -> None:
         new_events(events, IDS)
 
 
+def test_an_append_far_over_the_limit_is_refused_without_a_packed_copy(monkeypatch) -> None:
+    monkeypatch.setattr("rewind.packing.pack_events", pytest.fail)
+
+    with pytest.raises(TooLarge, match="over the limit"):
+        new_events([NewEvent("T", bytes(1024 * 1024))] * 300, IDS)
+
+
 def test_an_event_decodes_its_id_metadata_and_time_when_asked() -> None:
     micros = 1_700_000_000_123_456
     event = Event("s", 1, "T", b"", (micros << 12) + 7, 1, 1, bytes(range(16)), msgpack.packb({"a": [1]}))

@@ -20,6 +20,7 @@ from rewind.arrow import EventTable, removes_events
 from rewind.cli.options import Options
 from rewind.cli.output import escape_text, result_console, text_table
 from rewind.cli.sql.database import Database, warn_of_null_values
+from rewind.cli.sql.range_check import RangeCheck
 from rewind.cli.sql.spreadsheets import without_formulas
 from rewind.cli.terminal import json_writer
 from rewind.errors import InvalidArgument
@@ -44,7 +45,9 @@ _STRING_OR_NON_FINITE = re.compile(r'("(?:[^"\\]++|\\.)*+")|-?(?:NaN|Infinity)')
 Page = Sequence[Sequence[Any]]
 
 
-def run_query(options: Options, query: str, selection: Mapping[str, Any], output_format: str) -> None:
+def run_query(
+    options: Options, query: str, selection: Mapping[str, Any], output_format: str, *, allows_loss: bool
+) -> None:
     """Run the statements of a query, and print the last one's result. `selection`: the arguments of `EventTable`."""
 
     def work() -> None:
@@ -52,7 +55,7 @@ def run_query(options: Options, query: str, selection: Mapping[str, Any], output
         statements = database.connection.extract_statements(_without_ending(query))
         if not statements:
             raise InvalidArgument('the query is empty; try: rewind sql "from events limit 5"')
-        events = database.add_lazy_table("events", **selection)
+        events = database.add_lazy_table("events", check_range, **selection)
         for statement in statements[:-1]:
             unprinted: duckdb.DuckDBPyRelation | None = database.connection.sql(statement)
             if unprinted is not None:  # DuckDB computes only the rows that are used, which would hide errors.
@@ -67,10 +70,12 @@ def run_query(options: Options, query: str, selection: Mapping[str, Any], output
             _print_result(database, result, "plan" if is_plan else output_format)
         database.hide_progress()
         if events.table is not None:
+            check_range(events.table)
             warn_of_null_values([events.table])
             _warn_of_deletions(events.table, has_until=selection["until"] is not None, has_tags=bool(selection["tags"]))
 
     with options.cluster() as store:
+        check_range = RangeCheck(store, selection, allows_loss=allows_loss)
         database = Database(
             store, Path(tempfile.mkdtemp(prefix="rewind-sql-")), "" if any(selection.values()) else HINT
         )
@@ -109,10 +114,10 @@ def _warn_of_deletions(events: EventTable, *, has_until: bool, has_tags: bool) -
     # An erased event remains a row, but loses its tags.
     tombstones = (each for each in events.later_tombstones() if has_tags or removes_events(each))
     if tombstone := next(tombstones, None):
-        when, how = ("--until", " with a later --until") if has_until else ("the query began", "")
+        when, how = ("--until", "") if has_until else ("the query began", "; repeat the query")
         click.echo(
             f"rewind: stream {shown(tombstone.stream)} was {tombstone.type.removeprefix('$')} after {when}, "
-            f"so the result may lack some of its events; repeat the query{how}",
+            f"so the result may lack some of its events{how}",
             err=True,
         )
 

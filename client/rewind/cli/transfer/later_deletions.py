@@ -3,18 +3,35 @@
 The export lacks their tombstones, so a copy would look complete. The *suspects* are the streams that have such a
 tombstone, and of which the export lacks a removed version. That version may also lie outside the range, and the range's
 holes do not always settle the question; see `rewind.cli.transfer.holes`.
+
+Only a read with a fixed end needs this module: `export --until` and `sql --until`. Any other export goes on instead.
+For each suspect, the first row of this table that applies decides:
+
+    the range                                                          without `allows_loss`   with it
+    has no hole that a later removal can have made                     passes                  passes
+    begins at the start, and the stream skips a version within it      fails                   as below
+    has more holes than its own tombstones explain, and no split       fails                   as below
+    ends exactly, and the tombstone has removed only younger events    passes                  passes
+    is in doubt                                                        filler and warning      filler and warning
+
+With a stream or a prefix, the holes are counted by a second read without the filter, and only if there is a suspect.
+They then prove a loss only if all later removals are of selected streams.
 """
 
 from collections.abc import Iterator
 from contextlib import closing
+from datetime import datetime
 from functools import cache
+from itertools import takewhile
 from typing import NamedTuple
 
+from rewind.arguments import check_until
 from rewind.blocking.store import Store
+from rewind.calls.calls import After
 from rewind.cli.transfer.holes import Holes, Suspicion
 from rewind.cli.transfer.line_writer import LineWriter
 from rewind.cli.transfer.missing_versions import MissingVersions
-from rewind.cli.transfer.partition_reads import Bound, Span, left_by, may_precede_split, read_partition
+from rewind.cli.transfer.partition_reads import Bound, Span, left_by, may_precede_split, read_partition, spans_of
 from rewind.cli.transfer.temporary_tables import collected
 from rewind.core.base.rows import Filter
 from rewind.errors import RewindError
@@ -22,10 +39,9 @@ from rewind.events import Event
 from rewind.formats.tombstones import REMOVALS
 from rewind_cluster.wire import UINT_MAX
 
-WAYS_OUT = (
-    "discard the output. An export without --after and --until has what is left, and replaces any earlier parts. "
-    "Or accept the loss with --allow-incomplete"
-)
+
+class RangeLostError(RewindError):
+    """A later truncation or deletion has certainly removed events of a range. The message names no way out."""
 
 
 class Removal(NamedTuple):
@@ -35,24 +51,31 @@ class Removal(NamedTuple):
     first: Event
 
 
-def suspects(writer: LineWriter, span: Span) -> Iterator[Removal]:
-    """Yield the removals that may have taken events from a range which the writer has just written."""
-    if writer.selection.common_prefix:  # The events of other streams look like holes.
-        yield from _suspects_from(writer, span, span.start.position + 1)
-    elif suspicion := writer.holes[span.partition].judge(span):
-        yield from _suspects_from(writer, span, suspicion.position)
+def write_until(writer: LineWriter, after: After, until: datetime | int, *, allows_loss: bool) -> Iterator[str]:
+    """Write a range with a fixed end, and yield the streams that may lack events of it. Raises `RangeLostError`."""
+    store, stream = writer.store, writer.selection.stream
+    if after is None and stream is not None:
+        list(store.read_all(until=until, limit=0))  # This waits until no event up to `until` is still in flight.
+        last = check_until(until)
+        writer.write(takewhile(lambda event: event.timestamp <= last, store.read(stream, after=None)))
+    else:
+        writer.write(store.read_all(after=after, until=until, prefix=writer.selection.common_prefix, ordered=True))
+    for span in spans_of(store, stream, after, until):
+        yield from _check_range(writer, span, allows_loss=allows_loss)
 
 
-def check_range(writer: LineWriter, span: Span, *, allows_loss: bool) -> Iterator[str]:
+def _check_range(writer: LineWriter, span: Span, *, allows_loss: bool) -> Iterator[str]:
     """Give a filler to each stream that may lack events of a range with a fixed end, and yield its name.
 
-    Raises `RewindError` if events are certainly missing, unless that is allowed. Failing in doubt would be wrong for
+    Raises `RangeLostError` if events are certainly missing, unless that is allowed. Failing in doubt would be wrong for
     good if none are.
     """
     if not writer.selection.common_prefix:
         suspicion = writer.holes[span.partition].judge(span)
     else:
-        suspicion = _judge_all_streams(writer, span) if any(suspects(writer, span)) else None
+        # The events of other streams look like holes.
+        has_suspects = any(_suspects_from(writer, span, span.start.position + 1))
+        suspicion = _judge_all_streams(writer, span) if has_suspects else None
     if suspicion is None:
         return
     is_countable = not may_precede_split(writer.store, span)
@@ -60,9 +83,8 @@ def check_range(writer: LineWriter, span: Span, *, allows_loss: bool) -> Iterato
     for tombstone, first in _suspects_from(writer, span, suspicion.position):
         has_skipped = span.start == Bound(0) and writer.streams.has_skipped_before(first.stream, first.version)
         if (has_skipped or (suspicion.is_certain and is_countable)) and not allows_loss:
-            raise RewindError(
-                "the export is incomplete: a later truncation or deletion has removed events of its range, perhaps "
-                f"from stream {first.stream!r}; {WAYS_OUT}"
+            raise RangeLostError(
+                f"a later truncation or deletion has removed events of its range, perhaps from stream {first.stream!r}"
             )
         is_too_young = is_countable and span.end.is_exact and tombstone.position > reaching_back()
         if not is_too_young and writer.streams.set_incomplete(first.stream):

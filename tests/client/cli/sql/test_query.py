@@ -285,3 +285,33 @@ def test_a_missing_extra_is_named(run, monkeypatch, tmp_path):
         code, _, errors = run(*words)
 
         assert (code, errors.count("\n"), "'.[sql]'" in errors) == (1, 1, True)
+
+
+@pytest.mark.parametrize("words", [[], ["--stream", "a"], ["--prefix", "a"], ["--after", "2020-01-01"]], ids=str)
+def test_a_query_with_an_end_fails_where_an_export_does_and_before_its_first_row(run, store, words):
+    store.append("a", [NewEvent("T", b"1")] * 3)
+    until = next(store.read("a", reverse=True)).timestamp
+    store.truncate_stream("a", 3)
+
+    code, output, errors = run("sql", "from events", "--until", until, *words)
+    allowed = run("sql", "--json", "select version from events", "--until", until, "--allow-incomplete", *words)
+
+    assert (code, output, "--allow-incomplete" in errors) == (1, "", True)
+    assert allowed[:2] == (0, '{"version":3}\n')
+
+
+def test_a_query_with_an_end_passes_if_only_later_events_were_deleted(run, store):
+    store.append("a", NewEvent("T", b"1"))
+    reader = store.read_all()
+    until = list(reader)[-1].timestamp
+    store.append("b", NewEvent("T", b"1"))
+    store.delete_stream("b")
+
+    assert run("sql", "--json", "select stream from events", "--until", until)[:2] == (0, '{"stream":"a"}\n')
+    assert run("sql", "--json", "from events", "--after", reader.checkpoint, "--until", until)[:2] == (0, "")
+
+
+def test_a_machine_with_many_cores_gets_only_the_threads_that_the_memory_allows(query, monkeypatch):
+    monkeypatch.setenv("SLURM_CPUS_ON_NODE", "32")  # DuckDB takes this for the number of cores.
+
+    assert query("select current_setting('threads') as threads") == [{"threads": 4}]

@@ -60,7 +60,7 @@ class SQLite(Source):
                 connection.create_function("hyphenated_uuid", 1, lambda text: str(UUID(text)))
                 connection.create_function("exact_integer", 1, _exact_integer, deterministic=True)
                 connection.create_function("exact_text", 1, repr, deterministic=True)
-                connection.create_function("row_hash", -1, lambda *row: hash(repr(row)) >> HASH_SHIFT)
+                connection.create_function("row_hash", -1, _row_hash)
                 self.connection = connection
                 yield
             except sqlite3.Error as error:
@@ -86,6 +86,12 @@ class SQLite(Source):
             starts = range(0, len(columns), ARGUMENTS_MAX)
             columns = [self.row_hash(columns[start : start + ARGUMENTS_MAX]) for start in starts]
         return f"row_hash({', '.join(columns)})"
+
+
+def _row_hash(*row: object) -> int:
+    """Hash values with their types. A text or blob is hashed first, because its `repr` may be four times as large."""
+    values = [(type(each), hash(each)) if isinstance(each, str | bytes) else each for each in row]
+    return hash(repr(values)) >> HASH_SHIFT
 
 
 def _exact_integer(value: object) -> int | None:

@@ -201,9 +201,10 @@ def test_an_existing_group_and_the_loss_of_order_are_named(run, memory, store, s
     with unordered.group("mailer"):
         until(unordered.groups, "the group exists")
 
-    output = run(*source, into="default")
+    assert "act on them again: 'mailer'" in run(*source, into="default", code=1)
+    assert not list(unordered.read_all())
+    output = run(*source, "--to-groups", into="default")
 
-    assert "group 'mailer' takes imported events for new ones" in output
     assert "order across streams is not kept" in output
     reset = ("group", "reset", "mailer", "--to", re.search(r"checkpoint:? (\S+)", output)[1])
     assert command("--servers", memory.url, *reset).code == 0

@@ -19,6 +19,7 @@ from weakref import ref
 from rewind.core.appends.append import Append, AppendAttempt, Part, RetryKey
 from rewind.engine.clock import now_us
 from rewind.events import NewEvent
+from rewind_cluster.util.interruptible import reentrant_lock
 
 RETRY_WINDOW_S = 60.0  # longer than programs wait to retry; later, a reused constant may mean a new event
 ATTEMPTS_MAX = 16_384  # as many as a store can have in flight
@@ -59,7 +60,7 @@ class RetryDeduplicator:
         _follow_monkey_patch()
         self.has_attempts = False
         self._queue: deque[AppendAttempt] = deque()
-        self._lock = threading.RLock()  # It guards the index, which is the next two fields.
+        self._lock = reentrant_lock()  # It guards the index, which is the next two fields.
         self._oldest_first: dict[AppendAttempt, None] = {}
         self._by_key: dict[RetryKey, list[AppendAttempt]] = {}
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import subprocess
 import sys
 import threading
 from concurrent import futures
@@ -12,6 +13,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from long_runs import scaled
 
 import rewind
 from rewind import NewEvent, RewindError
@@ -216,3 +218,35 @@ def test_an_interrupt_within_a_condition_variable_is_raised_as_it_is_and_leaves_
 
         assert interrupts > 5
         assert not other.is_alive()
+
+
+# Real signals, at random moments of a blocking store's calls. Another thread must still get through afterwards.
+SIGNALLED = """
+import random, signal, sys, threading, rewind
+
+def interrupt(*_):
+    if armed:
+        raise KeyboardInterrupt
+
+signal.signal(signal.SIGALRM, interrupt)
+with rewind.connect(sys.argv[1], timeout=60) as store:
+    event, draw = rewind.NewEvent("T", b""), random.Random(1)
+    calls = lambda: store.append("s", event), lambda: store.submit("s", event).result(), lambda: store.version("s")
+    for _ in range(int(sys.argv[2])):
+        try:
+            armed = True
+            signal.setitimer(signal.ITIMER_REAL, draw.uniform(1e-6, 60e-6))
+            draw.choice(calls)()
+            armed = False
+        except KeyboardInterrupt:
+            armed = False
+    other = threading.Thread(target=lambda: print(store.append("other", event).version), daemon=True)
+    other.start()
+    other.join(60)
+"""
+
+
+def test_thousands_of_real_signals_leave_no_lock_of_a_store_held(fresh_memory):
+    command = [sys.executable, "-c", SIGNALLED, fresh_memory.url, str(scaled(3000))]
+
+    assert subprocess.run(command, capture_output=True, text=True, check=False).stdout == "1\n"

@@ -6,9 +6,10 @@ from planted.compaction_scripts import CONTEXT, PARTITION, SECRET
 from planted.compaction_scripts import lab as make_lab
 
 from rewind_cluster.backups.entries import split_entries
+from rewind_cluster.clock import TIMESTAMP_MAX
 from rewind_cluster.protocol.client_messages import ReadLog, SetRetention
 from rewind_node.admin.lookup_scheduler import LookupScheduler
-from rewind_node.admin.lookups import LOOKUP_CODEC, FindRange
+from rewind_node.admin.lookups import LOOKUP_CODEC, FindMatches
 from rewind_node.base.metrics import ACTIVITY_STEPS
 from rewind_node.core import retention
 from rewind_node.health.status import status
@@ -297,7 +298,7 @@ def test_the_dashboard_looks_up_uncached_events(lab):
     host = lab.leader
 
     def look_up():
-        channel = Channel(FindRange(1, "default", PARTITION, None, len(STREAMS)))
+        channel = Channel(FindMatches(1, "default", PARTITION, None, len(STREAMS), TIMESTAMP_MAX, "", ""))
         scheduler = LookupScheduler(host.state, channel, lambda: lab.cluster.now_us)
         lab.cluster.until(lambda: scheduler.work() or channel.answers)
         return LOOKUP_CODEC.decode(channel.answers[0]).result[0]

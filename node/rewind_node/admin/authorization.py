@@ -73,7 +73,9 @@ class HttpAuthorizer:
         """Authorize a request for the cluster's status."""
         self._check_encrypted(request)
         if self._requires_token:
-            self._check_token(request, BASIC_CHALLENGE, "rewind token add NAME")
+            # A prompt would hold up the page's own request, so that the page would not learn that its token is gone.
+            is_from_script = request.headers.get("sec-fetch-mode") == "cors"
+            self._check_token(request, BEARER_CHALLENGE if is_from_script else BASIC_CHALLENGE, "rewind token add NAME")
         elif not self._has_trusted_host(request) and self._token(request) is None:
             self._refuse(request, HTTPStatus.MISDIRECTED_REQUEST, UNKNOWN_NAME)
 

@@ -65,6 +65,14 @@ def test_on_loopback_a_secure_node_requires_a_token_only_for_events():
     assert node.refusals(**READER) == node.refusals(host="x.example", **READER) == {}
 
 
+def test_a_browser_prompts_for_the_page_but_not_for_the_page_s_own_requests():
+    node = Node(**CLOSED, tls=TLS)
+
+    answers = [node.get("/api/status", scheme="https", sec_fetch_mode=mode) for mode in ("navigate", "cors")]
+
+    assert [answer.headers["www-authenticate"].split()[0] for answer in answers] == ["Basic", "Bearer"]
+
+
 @pytest.mark.parametrize(("tls", "way_out"), [(None, "--http-cert"), (TLS, "https://")])
 def test_beyond_loopback_no_token_is_accepted_or_requested_without_tls(tls, way_out):
     node = Node(**CLOSED, tls=tls)

@@ -1,7 +1,6 @@
 """The dashboard in Chromium, before real nodes and below a proxy's path: `tox -e browser`."""
 
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -10,7 +9,8 @@ from urllib.parse import urlencode
 
 import pytest
 from node_cores.wide_world import WideWorld
-from playwright.sync_api import BrowserContext, Page, expect, sync_playwright
+from playwright.sync_api import BrowserContext, Page, expect
+from real_nodes.browser import open_tab, open_window, refresh
 
 import rewind
 from rewind import NewEvent
@@ -21,8 +21,6 @@ from rewind_node.tools.local.local_cluster import LocalCluster
 
 MARKUP = "<img src=x onerror=alert(1)></script>&amp;#?'\""
 BINARY = bytes(range(256)) * 4096
-
-expect.set_options(timeout=60_000)
 
 
 @pytest.fixture(scope="module")
@@ -51,35 +49,14 @@ def nodes(tmp_path_factory) -> Iterator[LocalCluster]:
 
 @pytest.fixture(scope="module")
 def window(nodes) -> Iterator[BrowserContext]:
-    """Return one window for all tests, because a new one takes seconds. The dashboard stores nothing in the browser."""
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--disable-gpu"])
-        context = browser.new_context(
-            base_url=f"http://{nodes.nodes[0].http_address}/rewind", timezone_id="Asia/Kolkata"
-        )
-        context.new_page()  # The window would close with its last tab.
-        yield context
+    with open_window(nodes.nodes[0]) as window:
+        yield window
 
 
 @pytest.fixture
 def page(window, nodes) -> Iterator[Page]:
-    """Return the dashboard below a path; it must ask for nothing beside that, and break no rule of its own."""
-    root, faults = f"http://{nodes.nodes[0].http_address}/", []
-
-    def proxy(route):
-        if route.request.url.startswith(f"{root}rewind"):
-            route.continue_(url=root + route.request.url.removeprefix(f"{root}rewind").lstrip("/"))
-        else:
-            faults.append(route.request.url)
-            route.abort()
-
-    with window.new_page() as page:
-        page.route("**/*", proxy)
-        page.on("pageerror", lambda error: faults.append(str(error)))
-        page.on("console", lambda line: "Content Security" in line.text and faults.append(line.text))
-        page.goto("#")
+    with open_tab(window, nodes.nodes[0]) as page:
         yield page
-    assert faults == []
 
 
 def test_the_cluster_is_shown_with_its_rate_disk_space_and_groups(page):
@@ -92,14 +69,16 @@ def test_the_cluster_is_shown_with_its_rate_disk_space_and_groups(page):
     expect(page.locator("#line")).not_to_have_attribute("d", "")
 
 
-@pytest.mark.parametrize("count", [3, 9, 24])
-def test_each_partition_shows_its_leader_and_the_zones_without_scrolling_sideways(page, count):
+@pytest.mark.parametrize(("count", "name"), [(3, "{}"), (6, "rewind-{}.prod.example.com"), (24, "{}")])
+def test_each_partition_shows_its_leader_and_the_zones_without_scrolling_sideways(page, count, name):
     world = WideWorld(count, partitions=count).bootstrap()
     world.wait(1_500_000)
     document = status(world.hosts[0].node.state)
-    page.set_viewport_size({"width": 1440, "height": 1000})
+    for node in document["nodes"]:
+        node["name"] = name.format(node["name"])
+    page.set_viewport_size({"width": 1280, "height": 1000})
 
-    page.route("**/api/status", lambda route: route.fulfill(json=document))
+    page.route("**/api/status*", lambda route: route.fulfill(json=document))
     page.reload()
 
     expect(page.locator("#partitions .leader")).to_have_count(count + 1)
@@ -132,7 +111,7 @@ def test_a_stream_is_read_and_an_event_has_an_address_and_keeps_its_numbers(page
 
 def test_the_link_on_an_id_shows_no_other_event_of_the_same_version(page):
     page.goto("#events?stream=order-2&version=1")
-    page.click(".event a")
+    page.click(".event a.id")
     page.reload()
     expect(page.locator(".event")).to_be_visible()
 
@@ -162,7 +141,7 @@ def test_deleted_events_and_the_wait_for_their_removal_are_shown(page):
 
     waiting = [{"partition": 1, "since": "2020-01-01T00:00:00.000000Z", "stage": "no-space", "nodes": ["n2"]}]
     page.route(
-        "**/api/status",
+        "**/api/status*",
         lambda route: route.fulfill(json=page.request.get("/api/status").json() | {"deletions": {"waiting": waiting}}),
     )
     page.goto("#")
@@ -177,7 +156,7 @@ def test_a_node_that_is_cut_off_says_that_it_shows_only_its_own_view(page):
     for node in status["nodes"][1:]:
         node["state"] = "down"
 
-    page.route("**/api/status", lambda route: route.fulfill(json=status))
+    page.route("**/api/status*", lambda route: route.fulfill(json=status))
 
     expect(page.locator("#health")).to_have_text("This node is cut off")
     expect(page.locator("#cut-off")).to_contain_text("n1 does not reach n2, n3, n4")
@@ -274,15 +253,15 @@ def test_the_count_of_parked_events_leads_to_them_and_their_reasons_stay_text(pa
 @pytest.mark.parametrize(("address", "kind"), [("#events", "Latest"), ("#events?stream=order-1", "InStream")])
 def test_follow_shows_an_append_but_pauses_while_an_event_is_open(page, nodes, address, kind):
     page.goto(address)
-    page.check("#follow")
     page.locator("summary b").first.click()
     page.wait_for_selector(".event")
 
     append = ["--servers", nodes.servers, "append", "order-1", "--type", kind, "--data", "{}"]
     subprocess.run([sys.executable, "-m", "rewind", *append], check=True)
-    page.evaluate("follow()")  # This runs one round to its end.
+    refresh(page)
 
-    expect(page.locator(".event")).to_be_visible()
+    expect(page.locator("#newest")).to_have_text("Newer events")
+    expect(page.locator("details").first.locator(".event")).to_be_visible()
     page.locator("summary b").first.click()
     expect(page.locator("summary b").first).to_have_text(kind)
 
@@ -306,6 +285,55 @@ def test_the_longest_names_and_the_largest_event_fit_a_phone_and_can_be_saved(pa
         page.get_by_role("button", name="Save").click()
 
     assert saving.value.path().read_bytes() == BINARY
+
+
+def test_back_returns_to_the_same_place(page):
+    page.goto("#events")
+    for count in (2, 3):
+        page.get_by_text("Older events").click()
+        expect(page.locator("summary")).to_have_count(count * PAGE)
+    link = page.locator("summary a").nth(120)
+    link.scroll_into_view_if_needed()
+    stream, box = link.inner_text(), link.bounding_box()
+    link.click()
+    expect(page.locator("#stream")).to_have_text(stream)
+
+    page.go_back()
+
+    expect(link).to_be_in_viewport()
+    assert (link.inner_text(), link.bounding_box()) == (stream, box)
+
+
+def test_the_keyboard_keeps_its_focus_through_a_refresh_and_can_skip_the_streams(page):
+    page.focus("#groups [data-column=parked] a")
+    expect(page.locator("[data-column='oldest unsettled']")).to_contain_text("old")
+    status = page.request.get("/api/status").json()
+    status["groups"][0]["lag"] = 7
+    status["groups"].insert(0, {**status["groups"][0], "group": "first"})
+    page.route("**/api/status*", lambda route: route.fulfill(json=status))
+    expect(page.locator("#groups [data-column=lag]")).to_have_text(["7", "7"])
+
+    page.keyboard.press("Enter")
+    expect(page.locator("#stream")).to_have_text("Group mailer")
+    expect(page.locator(".reason")).to_be_visible()
+    page.focus("#latest")
+    page.keyboard.press("Tab")
+    page.keyboard.press("Enter")
+
+    expect(page.locator("summary").first).to_be_focused()
+
+
+def test_the_menu_names_an_unknown_context_and_a_typed_type_may_end_in_a_space(page):
+    page.goto("#events?context=nowhere")
+    expect(page.locator("#events")).to_contain_text("there is no context 'nowhere'")
+    expect(page.locator("#context")).to_have_value("nowhere")
+
+    page.select_option("#context", "ledger")
+    page.fill("#type", "Booked ")
+    page.press("#type", "Enter")
+
+    expect(page.locator("#stream")).to_have_text("Matching events")
+    expect(page.locator("summary b")).to_have_text(["Booked"] * 3)
 
 
 def test_the_page_asks_for_a_token_where_the_node_wants_one(page):

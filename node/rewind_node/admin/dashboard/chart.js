@@ -10,7 +10,7 @@ function ceiling(value) {
 }
 
 // Draws the rates, and returns the one under the pointer (0: at the left edge, 1: at the right), or else the newest.
-function drawChart({events_per_s: rates, step_s: step}, pointer) {
+function drawChart({events_per_s: rates, step_s: step}, pointer, isWhole) {
   const minutes = SPANS_MIN.find(span => span * 60 >= rates.length * step), steps = minutes * 60 / step;
   const top = ceiling(Math.max(10, ...rates)), last = rates.length - 1;
   const x = index => PLOT.width * (1 - (last - index) / steps);
@@ -21,10 +21,11 @@ function drawChart({events_per_s: rates, step_s: step}, pointer) {
   find("line").setAttribute("d", points && `M${points}`);
   find("area").setAttribute("d", points && `M${points}V${PLOT.height}H${x(0)}Z`);
   find("pointer").setAttribute("d", isPointed ? `M${x(pointed)} 0V${PLOT.height}` : "");
-  fill("scale", [top, top / 2, 0].map(value => element("span", "", short(value))));
-  fill("times", [`${minutes} min ago`, `${minutes / 2} min ago`, "now"].map(text => element("span", "", text)));
+  fill(find("scale"), [top, top / 2, 0].map(value => element("span", "", short(value))));
+  fill(find("times"), [`${minutes} min ago`, `${minutes / 2} min ago`, "now"].map(text => element("span", "", text)));
 
   const rate = rates[isPointed ? pointed : last];
   const time = new Date(Date.now() - (last - pointed) * step * 1000).toLocaleTimeString("en-GB");
-  return fact(isPointed ? `events/s at ${time}` : "events a second", number(rate >= 10 ? Math.round(rate) : rate));
+  const figure = atLeast(number(rate >= 10 ? Math.round(rate) : rate), isWhole);
+  return fact(isPointed ? `events/s at ${time}` : "events a second", figure);
 }

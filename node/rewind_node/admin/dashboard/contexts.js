@@ -4,33 +4,34 @@
 // expired events keep their positions. An incomplete figure is marked with ≥, and the reason stands above it.
 
 const NEARLY_FULL = 0.9; // of the limit on stored bytes, as in the status
-const wholeRow = (...children) => element("tr", "", Object.assign(element("td", "wide", ...children), {colSpan: 10}));
+const contextsPane = new Pane("stored", {load: loadContexts, draw: drawContexts});
 
-async function contextRows(query) {
-  const answer = await read("positions", query);
-  const further = (text, next, ...before) => wholeRow(...before, button(text, "more", async ({target}) => {
-    target.disabled = true;
-    target.closest("tr").replaceWith(...await contextRows(next));
-  }));
-  if (answer.error) return [further("Try again", query, hint(answer.error, "bad"))];
-  const hints = [...missingHints("Figures", answer), ...usageHints(answer)];
-  const rows = [...hints.map(each => wholeRow(each)), ...answer.contexts.map(contextRow)];
-  return answer.more ? [...rows, further("More contexts", {after: answer.contexts.at(-1).context})] : rows;
+async function loadContexts(pane, signal, kept) {
+  const readAfter = page => get("positions", {after: page?.contexts.at(-1).context}, signal);
+  return pane.readPages(kept ?? [await readAfter(null)], readAfter);
 }
 
-function usageHints({contexts, missing_nodes}) {
+function drawContexts(pane) {
+  const pages = pane.data ?? [], contexts = pages.flatMap(page => page.contexts);
+  fill(find("context-notices"), [...pane.notices(), ...missingHints("Figures", pages), ...usageHints(pages, contexts)]);
+  fill(find("context-rows"), contexts.map(row => keyed(row.context, contextRow(row))));
+  fill(find("more-contexts"), pages.at(-1)?.more ? [pane.moreButton("More contexts", pages)] : []);
+}
+
+function usageHints(pages, contexts) {
   const partitions = key => [...new Set(contexts.flatMap(({usage}) => usage?.[key] ?? []))].sort((a, b) => a - b);
   return [
-    ["Nodes out of reach, or of an older version", missing_nodes],
+    ["Nodes out of reach", [...new Set(pages.flatMap(page => page.missing_nodes))]],
     ["Partitions whose leader has not answered", partitions("missing_partitions")],
     ["Partitions whose older events are still being counted", partitions("uncounted_partitions")],
   ].filter(([, which]) => which.length).map(([why, which]) => hint(`Usage is incomplete. ${why}: ${which.join(", ")}.`, "bad"));
 }
 
+const below = text => text ? element("div", "quiet", text) : "";
+
 function usageCells(usage) {
   if (!usage) return ["stored", "appended", "read", "refused"].map(column => cell(column, "", null));
-  const [stored, counter] = [usage.bytes_complete, usage.counters_complete].map(isWhole => text => isWhole ? text : `≥ ${text}`);
-  const below = text => text ? element("div", "quiet", text) : "";
+  const [stored, counter] = [usage.bytes_complete, usage.counters_complete].map(isWhole => text => atLeast(text, isWhole));
   const share = usage.max_bytes && usage.bytes / usage.max_bytes;
   return [
     cell("stored", share > NEARLY_FULL ? "bad" : "", stored(bytes(usage.bytes)),
@@ -45,12 +46,13 @@ function usageCells(usage) {
 function contextRow({context, partition, usage, positions, expired, last_append, max_age_seconds: age, max_events: events}) {
   const [size, unit] = TIME_UNITS.find(([size]) => age % size === 0) ?? [1, "s"]; // a limit is never rounded
   const limits = [age && `${number(age / size)} ${unit}`, events && `${counted(events, "event")} per partition`];
+  const [day, time] = last_append ? localTime(last_append).split(" ") : [];
   return element("tr", "",
-    cell("", "wide", link(addressOf({context}), "underlined", named(context))),
-    cell("kind", "left", partition ? `ordered, in partition ${partition}` : "partitioned"),
+    cell("", "name", link(addressOf({context}), "underlined", named(context))),
+    cell("kind", "left", partition ? "ordered" : "partitioned", below(partition && `in partition ${partition}`)),
     ...usageCells(usage),
     cell("positions", "", number(positions)),
     cell("expired", "", number(expired)),
-    cell("last append", "", last_append && localTime(last_append)),
-    cell("retention", "left", limits.filter(Boolean).join(", ") || "forever"));
+    cell("last append", "", day, below(time)),
+    cell("retention", "left wide", limits.filter(Boolean).join(", ") || "forever"));
 }

@@ -1,15 +1,14 @@
 // Views of an event's data, which can be JSON, other text, or bytes.
 
 const INDENTED_MAX = 50_000; // characters of JSON; more would create more elements than a phone lays out quickly
-const DEPTH_MAX = 20, HEX_BYTES_MAX = 4096, HEX_LINE_BYTES = 16;
+const PREVIEW_MAX = 160, DEPTH_MAX = 20, HEX_BYTES_MAX = 4096, HEX_LINE_BYTES = 16;
 const JSON_TOKEN = /"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:]+/g;
 
 const isText = event => event.text != null && !event.text.includes("\0");
-const isErased = event => !event.bytes && /^[0-]+$/.test(event.id); // an erased event has no data and the nil ID
 const hexOf = data => Array.from(data, byte => hex(byte, 2)).join(" ");
 const dataOf = event => event.text != null ? new TextEncoder().encode(event.text)
   : Uint8Array.from(atob(event.base64), character => character.charCodeAt(0));
-const preview = event => isText(event) ? visible(event.text) : hexOf(dataOf(event));
+const preview = event => isText(event) ? visible(event.text.slice(0, PREVIEW_MAX)) : hexOf(dataOf(event).subarray(0, PREVIEW_MAX));
 const dataView = event => isText(event) ? textView(event.text) : hexView(dataOf(event));
 
 function isJson(text) {
@@ -43,7 +42,7 @@ function hexView(data) {
     const line = data.subarray(at, at + HEX_LINE_BYTES), letters = String.fromCharCode(...line).replace(/[^ -~]/g, ".");
     lines.push(`${hex(at, 4)}  ${hexOf(line).padEnd(3 * HEX_LINE_BYTES)} ${letters}`);
   }
-  if (data.length > HEX_BYTES_MAX) lines.push(`and ${bytes(data.length - HEX_BYTES_MAX)} more, which Save gives you`);
+  if (data.length > HEX_BYTES_MAX) lines.push(`and ${bytes(data.length - HEX_BYTES_MAX)} more`);
   return element("pre", "hex", lines.join("\n"));
 }
 

@@ -1,28 +1,52 @@
-// What holds a consumer group back: its oldest unsettled events, and its parked ones. Both need permission to read.
+// Consumer groups: their table in the cluster view, and the list of the events that hold one back.
 
-const OLDEST_INTERVAL_MS = 10_000;
 const OLDEST_GROUPS_MAX = 20; // each takes a lookup in every partition, so the others show theirs only on their own page
-const oldest = {events: new Map(), refused: new Set(), dueMs: 0}; // by the address of a group; names of contexts
-const groupAddress = ({context, group}) => addressOf({context, group});
+const oldestPane = new Pane("consumers", {load: loadOldest, draw: drawGroups});
 
-// Refreshes the column of the cluster view. A refused request is not repeated, because nodes log refusals.
-async function loadOldest(groups) {
-  if (document.hidden || find("cluster").hidden || performance.now() < oldest.dueMs) return;
-  oldest.dueMs = Infinity;
-  const events = new Map(), lagging = groups.filter(({lag, context}) => lag && !oldest.refused.has(context));
+const groupAddress = ({context, group}) => addressOf({context, group});
+const unreported = status => leaderless(status).filter(Boolean); // a data partition's leader reports its groups
+
+// Returns the oldest unsettled event of the groups that lag most, by their address.
+async function loadOldest({place}, signal) {
+  const events = new Map(), refused = place.refused ??= new Set();
+  const lagging = statusPane.data.groups.filter(({lag, context}) => lag && !refused.has(context));
   for (const {context, group} of lagging.sort((a, b) => b.lag - a.lag).slice(0, OLDEST_GROUPS_MAX)) {
-    const answer = await read("unsettled", {context, group});
-    if (isRefusal(answer)) oldest.refused.add(context);
-    if (answer.missing_partitions?.length === 0) events.set(groupAddress({context, group}), answer.events[0]);
+    try {
+      const answer = await get("unsettled", {context, group}, signal);
+      if (!answer.missing_partitions.length) events.set(groupAddress({context, group}), answer.events[0]);
+    } catch (failure) {
+      if (failure.status === 403) refused.add(context);
+      else if (failure.status !== 404) throw failure;
+    }
   }
-  Object.assign(oldest, {events, dueMs: performance.now() + (lagging.length ? OLDEST_INTERVAL_MS : 0)});
-  fill("groups", seen.status.groups.map(groupRow));
+  return events;
+}
+
+function drawGroups() {
+  const status = statusPane.data;
+  if (!status || view() !== "cluster") return;
+  const missing = unreported(status), text = `Groups may be missing or lag more. Partitions without a leader: ${missing.join(", ")}.`;
+  find("consumers").hidden = !status.groups.length && !missing.length;
+  fill(find("unreported"), missing.length ? [element("p", "", text)] : []);
+  fill(find("groups"), status.groups.map(group => groupRow(group, !missing.length)));
+}
+
+function groupRow(group, isWhole) {
+  const figure = value => atLeast(number(value), isWhole), address = groupAddress(group);
+  return keyed(address, element("tr", "",
+    cell("", "name", named(group.group)),
+    cell("context", "left name", link(addressOf({context: group.context}), "", group.context)),
+    cell("members", group.members ? "" : "bad", figure(group.members)),
+    cell("idle partitions", group.idle ? "bad" : "", `${figure(group.idle)} of ${figure(group.partitions)}`),
+    cell("lag", "", figure(group.lag)),
+    cell("parked", group.parked ? "bad" : "", group.parked ? link(address, "underlined", figure(group.parked)) : figure(0)),
+    cell("oldest unsettled", "left name", oldestLink(group))));
 }
 
 function oldestLink(group) {
-  const address = groupAddress(group), event = oldest.events.get(address);
+  const address = groupAddress(group), event = oldestPane.data?.get(address);
   if (!group.lag) return UNKNOWN;
-  if (!event?.stream) return link(address, "underlined quiet", event ? "deleted or expired" : "show");
+  if (!event?.stream) return element("span", "", link(address, "underlined quiet", event ? "deleted or expired" : "show"));
   return element("span", "", link(address, "underlined", named(event.stream)), element("span", "quiet", ` ${waitText(event)}`));
 }
 
@@ -31,27 +55,23 @@ const waitText = event => [
   event.attempts && counted(event.attempts, "failed attempt"),
   event.retry_in_seconds && `retry in ${duration(Math.ceil(event.retry_in_seconds))}`].filter(Boolean).join(", ");
 
-async function groupRows(query) {
-  const [unsettled, parked] = await Promise.all([unsettledRows(query), parkedRows(query)]);
-  return [
-    element("h3", "", "Oldest unsettled event of each partition"), ...unsettled,
-    element("h3", "", "Parked events"), ...parked];
-}
+const readGroup = ({context, group}, signal) =>
+  Promise.all(["unsettled", "parked"].map(path => get(path, {context, group}, signal)));
 
-async function unsettledRows({context, group}) {
-  const answer = await read("unsettled", {context, group});
-  if (answer.error) return failure(answer, () => unsettledRows({context, group}));
+const groupRows = ([unsettled, parked], query) => [
+  element("h3", "", "Oldest unsettled event of each partition"), ...unsettledRows(unsettled, query),
+  element("h3", "", "Parked events"), ...parkedRows(parked, query)];
+
+function unsettledRows(answer, {context, group}) {
   const note = event => element("div", `wait quiet ${event.attempts ? "bad" : ""}`, waitText(event));
-  const rows = [...missingHints("Events", answer), ...answer.events.map(event => notedRow(event, context, note(event)))];
+  const rows = [...missingHints("Events", [answer]), ...answer.events.map(event => notedRow(event, context, note(event)))];
   return rows.length ? rows : [hint(`${group} has acknowledged or parked all events.`)];
 }
 
-async function parkedRows({context, group}) {
-  const answer = await read("parked", {context, group});
-  if (answer.error) return failure(answer, () => parkedRows({context, group}));
-  const rows = [...missingHints("Events", answer), ...answer.events.map(event => parkedRow(event, context))];
+function parkedRows(answer, {context, group}) {
+  const rows = [...missingHints("Events", [answer]), ...answer.events.map(event => parkedRow(event, context))];
   const advice = (text, verb) =>
-    element("p", "hint", text, element("code", "", `rewind --context ${context} group ${verb} ${group}`));
+    keyed(verb, element("p", "hint", text, element("code", "", `rewind --context ${context} group ${verb} ${group}`)));
   if (answer.more) rows.push(advice(`These are the first ${answer.events.length}. To list more:`, "parked"));
   if (answer.events.length) rows.push(advice("To deliver the parked events again:", "replay"));
   return rows.length ? rows : [hint(`${group} has no parked events.`)];
@@ -65,5 +85,5 @@ function parkedRow(event, context) {
 function notedRow(event, context, note) {
   if (event.stream) return eventRow(event, {context}, note);
   const place = `partition ${event.partition}, position ${number(event.position)}`;
-  return element("div", "deleted", element("i", "quiet", `deleted or expired: ${place}`), note);
+  return keyed(place, element("div", "deleted", element("i", "quiet", `deleted or expired: ${place}`), note));
 }

@@ -1,50 +1,69 @@
-// Event handlers and startup.
+// The forms, the other event handlers, and the start.
 
 const TYPING_MS = 250; // the pause in typing after which a search starts
 let typing;
 
-const view = () => location.hash.match(/^#(events|contexts)/)?.[1] ?? "cluster";
-
-function showView() {
-  const browses = view() !== "cluster";
-  find("cluster").hidden = browses;
-  find("browser").hidden = !browses;
-  for (const name of ["cluster", "events", "contexts"]) find(`to-${name}`).setAttribute("aria-current", name === view());
+// Only a change of the address sets the fields, so that a refresh never touches what is typed.
+function fillForms() {
+  const {until, ...given} = here();
   clearTimeout(typing);
-  if (view() !== "events") shown = {};
-  if (browses) showBrowser();
+  for (const id of ["prefix", "version", "type", "tag"]) find(id).value = given[id] ?? "";
+  find("until").value = until ? localTime(until) : "";
 }
 
 // The address has the time in UTC, so that a link means the same everywhere. All of the chosen second is included.
 function findEvents() {
-  const {context, prefix} = here(), [type, tag, time] = ["type", "tag", "until"].map(id => find(id).value);
+  const given = here(), time = find("until").value;
+  // Spaces around typed text are a slip. A name that has them is found by its link in an event.
+  const [type, tag] = ["type", "tag"].map(id => find(id).value === given[id] ? given[id] : find(id).value.trim());
   const until = time && new Date(time).toISOString().replace(".000", ".999999");
-  go({context, prefix, latest: 1, type, tag, until}, "events");
+  go(addressOf({context: given.context, prefix: given.prefix, latest: 1, type, tag, until}));
 }
 
 function searchAfter(delayMs) {
   clearTimeout(typing);
-  typing = setTimeout(() => go({...here(), prefix: find("prefix").value}, "streams", "replaceState"), delayMs);
+  typing = setTimeout(() => {
+    history.replaceState(history.state, "", addressOf({...here(), prefix: find("prefix").value}));
+    streamsPane.expire();
+    showView();
+  }, delayMs);
+}
+
+const goToNewest = () => go(addressOf({...here(), version: "", time: "", until: ""}));
+
+// The page follows its own links, because the browser would ignore one to the present address.
+function followLink(event) {
+  const address = event.target.closest("a[href^='#']")?.getAttribute("href");
+  if (!address || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;
+  event.preventDefault();
+  go(address);
 }
 
 find("plot").onpointermove = find("plot").onpointerleave = point;
-find("context").onchange = () => go({context: find("context").value}, "streams");
+find("context").onchange = () => go(addressOf({context: find("context").value}));
 find("prefix").oninput = () => searchAfter(TYPING_MS);
 find("search").onsubmit = () => searchAfter(0);
+find("skip").onclick = () => (find("events").querySelector("summary") ?? find("stream")).focus();
 find("filter").onsubmit = findEvents;
-find("jump").onsubmit = () => go({...here(), version: find("version").value, time: ""}, "events");
-find("newest").onclick = () => go({...here(), version: "", time: "", until: ""}, "events");
-find("follow").onchange = () => find("follow").checked && go({...here(), version: "", time: "", until: ""}, "events", "replaceState");
+find("jump").onsubmit = () => go(addressOf({...here(), version: find("version").value, time: ""}));
+find("newest").onclick = goToNewest;
+find("follow").onchange = () => find("follow").checked && goToNewest();
 find("unlock").onsubmit = () => {
   token = find("token").value.trim();
   find("unlock").reset();
-  oldest.refused.clear();
-  shown = {};
-  showBrowser();
+  menuPane.show(null); // all that the last token has read goes
+  arrive();
 };
 addEventListener("submit", event => event.preventDefault());
-addEventListener("hashchange", showView);
+addEventListener("click", followLink);
+addEventListener("popstate", arrive);
+addEventListener("resize", showView);
+document.addEventListener("visibilitychange", () => {
+  for (const pane of panes) if (!isRefusal(pane.error ?? {})) pane.expire();
+  showView();
+});
 
-showView();
-watchCluster();
-follow();
+history.scrollRestoration = "manual"; // the rows come only after Back has ended
+statusPane.show({});
+arrive();
+setInterval(tick, TICK_MS);

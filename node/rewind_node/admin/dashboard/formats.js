@@ -1,0 +1,25 @@
+// Numbers, sizes, times and names as text.
+
+const UNKNOWN = "–";
+const CONTROL_CHARACTERS = /[\0-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]/g; // control and bidi characters
+const TIME_UNITS = [[86400, "d"], [3600, "h"], [60, "min"]];
+
+const sum = values => values.reduce((all, value) => all + (value ?? 0), 0);
+const number = value => value == null ? UNKNOWN : value.toLocaleString("en");
+const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
+const atLeast = (text, isWhole) => isWhole || text === UNKNOWN ? text : `≥\u00a0${text}`; // a sum that lacks a part
+const hex = (value, digits) => value.toString(16).padStart(digits, "0");
+const visible = text => text.replace(CONTROL_CHARACTERS, character => `\\u${hex(character.charCodeAt(0), 4)}`);
+const milliseconds = value => `${number(+value.toPrecision(2))} ms`;
+const localTime = time => new Date(time).toLocaleString("sv"); // ISO format, in the browser's time zone
+
+function bytes(count) {
+  if (count == null) return UNKNOWN;
+  const rounded = +count.toPrecision(3), power = Math.min(4, Math.floor(Math.log10(rounded || 1) / 3));
+  return `${number(rounded / 1000 ** power)} ${["B", "kB", "MB", "GB", "TB"][power]}`;
+}
+
+function duration(seconds) {
+  const [size, unit] = TIME_UNITS.find(([size]) => seconds >= size) ?? [1, "s"];
+  return `${number(Math.floor(seconds / size))} ${unit}`;
+}

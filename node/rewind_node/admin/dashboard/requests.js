@@ -1,0 +1,32 @@
+// Requests to the node's JSON API.
+
+const BASE = location.origin + location.pathname.replace(/\/?$/, "/"); // a proxy may serve the page below a path
+const READ_TIMEOUT_MS = 30_000; // longer than the node's own
+let token = ""; // in memory only, because behind a proxy other pages share this one's storage
+
+const queryOf = values => new URLSearchParams(Object.entries(values).filter(([, value]) => value));
+const isRefusal = ({status}) => status === 401 || status === 403;
+const isOutage = ({status}) => !(status >= 400 && status < 500) || status === 429; // it says nothing about the data
+
+// A failed request. `status` and `answer` are those of the response, if one came.
+class Failure extends Error {
+  constructor(status, answer) {
+    super(answer?.error ?? `${location.host} ${status ? `answers with status ${status}` : "does not answer"}`);
+    Object.assign(this, {status, answer});
+  }
+}
+
+// Returns the node's answer, or throws a `Failure`. `signal` cancels the request.
+async function get(path, query, signal, {timeoutMs = READ_TIMEOUT_MS, bearer = token} = {}) {
+  const headers = bearer ? {Authorization: `Bearer ${bearer}`} : {};
+  const options = {headers, signal: AbortSignal.any([signal, AbortSignal.timeout(timeoutMs)])};
+  const response = await fetch(`${BASE}api/${path}?${queryOf(query)}`, options).catch(() => null);
+  const answer = await response?.json().catch(() => null);
+  if (response?.ok && answer) return answer;
+  throw new Failure(response?.ok ? undefined : response?.status, answer);
+}
+
+function missingHints(what, pages) {
+  const missing = [...new Set(pages.flatMap(page => page.missing_partitions ?? []))].sort((a, b) => a - b).join(", ");
+  return missing ? [hint(`${what} may be missing. Partitions out of reach: ${missing}.`, "bad")] : [];
+}

@@ -1,0 +1,297 @@
+"""The dashboard in Chromium while the store changes: what it shows is current and exact. Run `tox -e browser`."""
+
+import json
+import re
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from playwright.sync_api import BrowserContext, Page, expect
+from raw_protocol.groups import Member
+from real_nodes.browser import open_tab, open_window, refresh
+from real_nodes.keyed_cluster import KeyedCluster
+from waiting import until
+
+import rewind
+from rewind import NewEvent
+from rewind_cluster.protocol.group_messages import Park
+from rewind_node.admin.browsing import PAGE
+from rewind_node.health.status import status
+
+PERSON = NewEvent("Joined", b'{"name":"Ada","plan":"free"}', tags=["email:ada@example.com"])
+
+
+class Operator:
+    """Changes a context of its own, from another thread, because Playwright runs an event loop in this one."""
+
+    def __init__(self, nodes, thread, context):
+        self.nodes, self.thread, self.context = nodes, thread, context
+        self.admin("context", "create", context)
+        self.token = json.loads(self.admin("token", "add", context, "--read", f"{context}*", "--json"))["token"]
+
+    def admin(self, *words):
+        return self.thread.submit(self.nodes.admin, *words).result()
+
+    def command(self, *words):
+        return self.admin("--context", self.context, *words)
+
+    def call(self, work):
+        def connected():
+            with rewind.connect(f"rewind://{self.nodes.servers}/{self.context}", credentials=self.nodes.key) as store:
+                return work(store)
+
+        return self.thread.submit(connected).result()
+
+    def append(self, stream, events):
+        self.call(lambda store: store.append(stream, events))
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory) -> Iterator[KeyedCluster]:
+    with KeyedCluster(tmp_path_factory.mktemp("nodes"), nodes=1) as cluster:
+        cluster.serve().wait_secure()
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def window(nodes) -> Iterator[BrowserContext]:
+    with open_window(nodes.nodes[0]) as window:
+        yield window
+
+
+@pytest.fixture
+def operator(nodes, request) -> Iterator[Operator]:
+    with ThreadPoolExecutor(1) as thread:
+        yield Operator(nodes, thread, f"shop-{request.session.items.index(request.node):02}")
+
+
+@pytest.fixture
+def page(window, nodes, operator) -> Iterator[Page]:
+    """Return the Events view with a token that may read only the operator's context."""
+    with open_tab(window, nodes.nodes[0]) as page:
+        headers = {"Authorization": f"Bearer {operator.token}"}
+        until(lambda: page.request.get("/api/contexts", headers=headers).ok, "the node knows the token")
+        page.click("#to-events")
+        page.fill("#token", operator.token)
+        page.press("#token", "Enter")
+        expect(page.locator("#events")).to_have_text(f"{operator.context} has no events.")
+        yield page
+
+
+def numbered(count, first=1):
+    return [NewEvent("Counted", b"%d" % number) for number in range(first, first + count)]
+
+
+def test_a_deleted_stream_shows_its_tombstone_when_it_is_clicked_again(page, operator):
+    operator.append("person", PERSON)
+    page.click("#latest")
+    page.click("#streams a")
+    expect(page.locator("summary")).to_contain_text(["Ada"])
+    page.evaluate("eventsPane.pauseMs = streamsPane.pauseMs = () => Infinity")
+    refresh(page)
+
+    operator.command("delete", "person", "--yes")
+    page.click("#streams a")
+
+    expect(page.locator("summary b")).to_have_text(["$deleted"])
+    assert "Ada" not in page.content()
+
+
+@pytest.mark.parametrize("action", ["reopen", "save", "wait"])
+def test_erased_fields_are_neither_shown_nor_saved(page, operator, action):
+    operator.append("person", PERSON)
+    page.goto("#events?stream=person&version=1")
+    expect(page.locator(".event")).to_contain_text("ada@example.com")
+    if action != "wait":
+        page.evaluate("eventsPane.pauseMs = () => Infinity")
+        refresh(page)
+
+    operator.call(lambda store: store.erase_fields("person", [1], ["name", "$tags.email"]))
+    if action == "reopen":
+        page.click("summary b")
+        expect(page.locator(".event")).to_have_count(0)
+        page.click("summary b")
+    elif action == "save":
+        with page.expect_download() as saving:
+            page.get_by_role("button", name="Save").click()
+        assert saving.value.path().read_bytes() == b'{"plan":"free"}'
+
+    expect(page.locator("pre")).to_have_text('{ "plan": "free" }')
+    assert not re.search(r"Ada|ada@", page.content())
+
+
+def test_new_events_streams_and_contexts_appear(page, operator):
+    operator.append("counter", numbered(260))
+    operator.admin("context", "create", f"{operator.context}-new")
+
+    expect(page.locator("summary code")).to_have_text([str(number) for number in range(260, 260 - PAGE, -1)])
+    expect(page.locator("#streams a")).to_have_text(["counter260"])
+    expect(page.locator("#context option")).to_have_text([operator.context, f"{operator.context}-new"])
+
+
+def test_a_full_context_and_a_deleted_one_are_shown_as_they_are_now(page, operator):
+    operator.admin("context", "create", f"{operator.context}-old")
+    operator.admin("context", "limit", operator.context, "--max-bytes", "10kB")
+    page.click("#to-contexts")
+    expect(page.locator("[data-column=stored]")).to_contain_text(["0 % of 10 kB", "0 B"])
+
+    def is_refused():
+        try:
+            operator.append("large", NewEvent("Filled", bytes(11_000)))
+        except rewind.RewindError:
+            return True
+        return False
+
+    until(is_refused, "the context is full")
+    operator.admin("context", "delete", f"{operator.context}-old", "--yes")
+
+    expect(page.locator("[data-column=stored].bad")).to_have_text(re.compile(r"\d{3} % of 10 kB"))
+    expect(page.locator("[data-column=refused]")).to_have_text(["1"])
+
+
+def test_discarded_events_leave_the_page_of_their_group(page, operator):
+    def park(store):
+        store.append("counter", numbered(3))
+        with store.group("mailer") as group:
+            for _ in range(3):
+                next(group).park("no address")
+
+    operator.call(park)
+    page.goto("#events?group=mailer")
+    expect(page.locator(".reason")).to_have_count(3)
+
+    operator.call(lambda store: store.discard_parked("mailer"))
+
+    expect(page.locator("#events")).to_contain_text("mailer has no parked events.")
+
+
+def test_a_pane_says_its_age_while_the_node_is_down_and_recovers_by_itself(page, operator, nodes):
+    operator.append("counter", numbered(1))
+    page.click("#latest")
+    expect(page.locator("summary")).to_have_count(1)
+    expect(page.locator("#events-age")).to_be_empty()
+
+    nodes.kill(nodes.nodes[0])
+    refresh(page)
+    expect(page.locator("#events-age")).to_contain_text(re.compile(r"As of \d+ s ago"))
+    expect(page.locator("summary")).to_have_count(1)
+    page.click("#to-cluster")
+    page.click("#to-events")
+    expect(page.locator("#refusal")).to_contain_text("does not answer")
+    nodes.start_node(nodes.nodes[0])
+
+    expect(page.locator("summary")).to_have_count(1)
+    expect(page.get_by_text("does not answer")).to_have_count(0)
+    expect(page.locator("#events-age")).to_be_empty()
+
+
+def test_all_that_was_loaded_goes_with_the_token_and_a_new_token_brings_it_back(page, operator):
+    operator.append("person", PERSON)
+    page.click("#latest")
+    page.click("summary b")
+    expect(page.locator(".event")).to_contain_text("Ada")
+
+    operator.admin("token", "remove", operator.context)
+
+    expect(page.locator("#refusal")).to_contain_text("does not know the token")
+    assert not re.search(r"Ada|person", page.content())
+    expect(page.locator("#context option")).to_have_count(0)
+    added = json.loads(operator.admin("token", "add", operator.context, "--read", operator.context, "--json"))
+    headers = {"Authorization": f"Bearer {added['token']}"}
+    until(lambda: page.request.get("/api/contexts", headers=headers).ok, "the node knows the token")
+    page.fill("#token", added["token"])
+    page.press("#token", "Enter")
+    expect(page.locator("#streams bdi")).to_have_text(["person"])
+    expect(page.locator("#unlock")).to_be_hidden()
+
+
+def test_the_cluster_goes_when_its_status_is_refused(page):
+    page.click("#to-cluster")
+    expect(page.locator(".node")).to_have_count(1)
+
+    page.route("**/api/status*", lambda route: route.fulfill(status=401, json={"error": "no such token"}))
+
+    expect(page.locator("#silence")).to_contain_text("no such token")
+    assert "127.0.0.1" not in page.locator("#cluster").inner_html()
+
+
+def test_metadata_is_shown_as_the_command_prints_it(page, operator):
+    metadata = {"id": 1234567890123456789, "text": "1234567890123456789", "price": 10.0, "huge": 1e20, "10": 1, "2": 2}
+    operator.append("order", NewEvent("Priced", b"", metadata=metadata))
+    printed = operator.command("read", "order")
+
+    page.goto("#events?stream=order&version=1")
+
+    assert json.dumps(metadata) in printed
+    expect(page.locator("pre").last).to_have_text(f"{{ {json.dumps(metadata)[1:-1]} }}")
+
+
+def test_figures_that_lack_a_partition_are_marked(page, make_cluster, named):
+    cluster = make_cluster(3, factor=1).start()
+    for stream in ("far", "by"):
+        cluster.client(stream).append(stream, named("a", "b", "c"))
+        member = Member(cluster.client(f"member-{stream}"), cluster.partition_of(stream))
+        member.await_claim()
+        member.settle(parks=[Park(1, 2, "no address")])
+    holder, other = (cluster.leader(cluster.partition_of(stream)) for stream in ("far", "by"))
+    cluster.turns(1100)  # Each node reports to the others.
+    page.route("**/api/status*", lambda route: route.fulfill(json=status(other.state)))
+    page.click("#to-cluster")
+    figures = page.locator("#groups :is([data-column=lag], [data-column=parked])")
+    expect(figures).to_have_text(["4", "2"])
+    assert "≥" not in page.inner_text("#cluster")
+
+    holder.crash()
+    cluster.turns(1100)
+
+    expect(figures).to_have_text(["≥ 2", "≥ 1"])
+    expect(page.locator("#figures")).to_contain_text(re.compile(r"one copy≥.*all groups≥\s2"))
+    expect(page.locator("#unreported")).to_contain_text(f"without a leader: {cluster.partition_of('far')}")
+
+
+def test_an_event_without_its_id_is_not_called_erased(page, operator):
+    operator.append("person", [NewEvent("Seen", b"", metadata={"by": "door"}, tags=["room:1"])] * 2)
+    operator.call(lambda store: (store.erase_fields("person", [1], ["$id"]), store.erase("person", [2])))
+
+    page.goto("#events?stream=person&version=2")
+
+    expect(page.locator("summary i")).to_have_text(["erased", "fields erased"])
+
+
+def test_a_refresh_keeps_the_scroll_position_the_focus_the_selection_and_what_is_typed(page, operator):
+    operator.append("counter", numbered(PAGE))
+    page.click("#latest")
+    expect(page.locator("summary")).to_have_count(PAGE)
+    page.fill("#type", "Half typ")
+    row = page.locator("summary").nth(40)
+    row.focus()
+    row.locator("code").evaluate("code => getSelection().selectAllChildren(code)")
+    place = "[scrollY, document.activeElement.textContent, `${getSelection()}`, document.getElementById('type').value]"
+    before = page.evaluate(place)
+
+    operator.append("counter", numbered(5, PAGE + 1))
+    operator.call(lambda store: store.erase("counter", [11]))
+    refresh(page)
+
+    expect(page.locator("summary i")).to_have_text(["erased"])
+    assert page.evaluate(place) == before
+    assert (before[0] > 0, before[2:]) == (True, ["10", "Half typ"])
+    page.get_by_role("button", name="Newer events").click()
+    expect(page.locator("summary b").first).to_have_text("$erased")
+
+
+def test_a_hidden_tab_asks_for_nothing_and_says_its_age_until_it_has_read_again(page):
+    hide = """hidden => {
+        Object.defineProperty(document, "hidden", {value: hidden, configurable: true});
+        document.dispatchEvent(new Event("visibilitychange"));
+    }"""
+    page.evaluate(hide, True)
+    page.evaluate("() => { window.asked = []; window.fetch = url => new Promise(() => asked.push(url)) }")
+
+    page.evaluate("const now = Date.now; Date.now = () => now() + 3_600_000; tick()")
+    assert page.evaluate("asked") == []
+    page.evaluate(hide, False)
+
+    expect(page.locator("#events-age")).to_contain_text("As of 1 h ago")
+    paths = {re.search(r"api/(\w+)", url)[1] for url in page.evaluate("asked")}
+    assert paths == {"status", "throughput", "contexts", "streams", "latest"}

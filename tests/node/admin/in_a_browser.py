@@ -232,6 +232,20 @@ def test_contexts_are_listed_with_usage_positions_and_retention(page):
     expect(page.locator("summary b")).to_have_text(["Booked"] * 3)
 
 
+@pytest.mark.parametrize("width", [768, 1280])
+def test_a_long_name_and_both_limits_of_retention_fit_the_table_of_contexts(page, width):
+    answer = page.request.get("/api/positions").json()
+    answer["contexts"][0] |= {"context": "customer_notifications", "max_age_seconds": 7776000, "max_events": 10**6}
+    page.route("**/api/positions*", lambda route: route.fulfill(json=answer))
+    page.set_viewport_size({"width": width, "height": 800})
+
+    page.click("#to-contexts")
+
+    long, short = (page.locator("#stored bdi").nth(each).bounding_box() for each in (0, 1))
+    assert long["height"] == short["height"]
+    assert page.locator("#stored .scroll").evaluate("it => it.scrollWidth <= it.clientWidth")
+
+
 def test_text_stays_text(page):
     page.click("#to-events")
     page.locator("#streams a").first.click()
@@ -281,6 +295,7 @@ def test_the_longest_names_and_the_largest_event_fit_a_phone_and_can_be_saved(pa
         page.goto(address)
         page.wait_for_selector(awaited)
         assert page.evaluate("document.documentElement.scrollWidth") == 320
+    assert page.locator("#version").bounding_box()["width"] > 100
     with page.expect_download() as saving:
         page.get_by_role("button", name="Save").click()
 

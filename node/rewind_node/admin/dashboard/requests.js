@@ -5,7 +5,7 @@ const READ_TIMEOUT_MS = 30_000; // longer than the node's own
 let token = ""; // in memory only, because behind a proxy other pages share this one's storage
 
 const queryOf = values => new URLSearchParams(Object.entries(values).filter(([, value]) => value));
-const isRefusal = ({status}) => status === 401 || status === 403;
+const isRefusal = failure => failure?.status === 401 || failure?.status === 403;
 const isOutage = ({status}) => !(status >= 400 && status < 500) || status === 429; // it says nothing about the data
 
 // A failed request. `status` and `answer` are those of the response, if one came.

@@ -59,7 +59,7 @@ addEventListener("click", followLink);
 addEventListener("popstate", arrive);
 addEventListener("resize", showView);
 document.addEventListener("visibilitychange", () => {
-  for (const pane of panes) if (!isRefusal(pane.error ?? {})) pane.expire();
+  for (const pane of panes) if (!isRefusal(pane.error)) pane.expire();
   showView();
 });
 

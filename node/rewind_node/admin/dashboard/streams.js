@@ -22,7 +22,7 @@ function drawMenu({data, error}) {
 
 // Asks for a token while the present one is unknown, or may not read what the address names.
 function drawUnlock() {
-  const isRefused = [menuPane, streamsPane, eventsPane].some(pane => isRefusal(pane.error ?? {}));
+  const isRefused = [menuPane, streamsPane, eventsPane].some(pane => isRefusal(pane.error));
   find("unlock").hidden = !isRefused && menuPane.data?.contexts.length !== 0;
 }
 

@@ -205,14 +205,17 @@ def test_all_that_was_loaded_goes_with_the_token_and_a_new_token_brings_it_back(
     expect(page.locator("#unlock")).to_be_hidden()
 
 
-def test_the_cluster_goes_when_its_status_is_refused(page):
+def test_the_cluster_goes_when_its_status_is_refused_and_a_reload_brings_it_back(page):
     page.click("#to-cluster")
     expect(page.locator(".node")).to_have_count(1)
 
     page.route("**/api/status*", lambda route: route.fulfill(status=401, json={"error": "no such token"}))
 
-    expect(page.locator("#silence")).to_contain_text("no such token")
+    expect(page.locator("#silence")).to_have_text("no such token. Then reload this page.")
     assert "127.0.0.1" not in page.locator("#cluster").inner_html()
+    page.unroute("**/api/status*")
+    page.reload()
+    expect(page.locator(".node")).to_have_count(1)
 
 
 def test_metadata_is_shown_as_the_command_prints_it(page, operator):

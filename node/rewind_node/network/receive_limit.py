@@ -6,15 +6,20 @@ client may send heartbeats. That limit also counts messages, whatever their size
 
 So ZeroMQ reads all that arrives, and the backpressure comes from the kernel. A connection's *backlog* is what the
 kernel has received on it, less what the node's loop has read. While that is over the limit, the connection is *paused*:
-the kernel drops its packets, and the sender's TCP repeats them. A pause of `DEAD_PEER_S` ends the connection.
+the kernel drops its packets, and the sender's TCP repeats them. A pause of `DEAD_PEER_S` ends the connection. A sender
+whose packets have the highest time to live cannot be paused (see `admit`), and is disconnected instead.
+
+Small messages take many times their size, and the queues of closed connections stay until they are read. So there is
+also a limit on how much the process may grow while the loop is behind. Beyond it, even small backlogs are paused.
 
 A thread does this, because the loop may be waiting for a disk. It looks at the connections only after the process has
-grown, so an ordinary node pays nothing for each of them. The bound is `Backlog.is_over_limit`, plus `GROWTH_BYTES`,
-plus what arrives in `INTERVAL_S`. It needs the TCP statistics of Linux.
+grown, so an ordinary node pays nothing for each of them. A backlog may so exceed its limit by `GROWTH_BYTES`, and
+by what arrives in `INTERVAL_S`. All this needs the TCP statistics of Linux.
 """
 
 import os
 import re
+import socket
 import threading
 import time
 from collections.abc import Iterator, Mapping
@@ -22,13 +27,15 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from rewind_cluster.util.traffic import is_supported, traffic_on
+from rewind_cluster.util.traffic import is_supported, traffic_on, with_borrowed
 from rewind_node.network.frames import Frames
 from rewind_node.network.listening import admit, local_port
+from rewind_node.network.poller import Poller
 
 DESCRIPTOR_PROPERTY = b"__fd"  # The property of a message that is behind ZeroMQ's `SRCFD`.
 BACKLOG_BYTES_MAX = 64 * 1024 * 1024  # all appends that a client may have in flight, so that none of ours is paused
-FRAME_MEMORY_BYTES = 128  # A queued frame takes this much beyond its content: a slot of 64, a header, and malloc's.
+QUEUED_MEMORY_BYTES_MAX = 128 * 1024 * 1024
+SMALL_BACKLOG_BYTES = 256 * 1024
 GROWTH_BYTES = 16 * 1024 * 1024
 INTERVAL_S = 0.025  # 30 MB at 10 Gbit/s
 REST_FACTOR = 10  # With thousands of connections, the thread still takes at most a tenth of the time.
@@ -38,19 +45,13 @@ HEADER_BYTES, LONG_HEADER_BYTES, SHORT_FRAME_BYTES_MAX, CURVE_BYTES = 2, 9, 255,
 _STATUS = re.compile(rb"FDSize:\s*(\d+).*RssAnon:\s*(\d+) kB", re.DOTALL)  # See proc_pid_status(5).
 
 
-@dataclass(slots=True)
-class ReadCount:
-    """All that the loop has read from the connections with one descriptor. Only the loop changes it."""
-
-    bytes: int = 0  # as they were on the wire. An estimate would add up to any error on a long-lived connection.
-    frames: int = 0
-
-    def add(self, frames: Frames, encryption_bytes: int) -> None:
-        """Count a message."""
-        self.frames += len(frames)
-        for frame in frames:
-            size = len(frame) + encryption_bytes
-            self.bytes += size + (HEADER_BYTES if size <= SHORT_FRAME_BYTES_MAX else LONG_HEADER_BYTES)
+def wire_bytes(frames: Frames, encryption_bytes: int) -> int:
+    """Return the exact size of a message on the wire. An estimate would add up to any error on an old connection."""
+    total = 0
+    for frame in frames:
+        size = len(frame) + encryption_bytes
+        total += size + (HEADER_BYTES if size <= SHORT_FRAME_BYTES_MAX else LONG_HEADER_BYTES)
+    return total
 
 
 @dataclass(slots=True)
@@ -59,66 +60,82 @@ class Backlog:
 
     message_bytes_max: int
     received: int
-    read: ReadCount
+    read: int
     seen_s: float
     bytes: int = 0
-    memory_per_byte: float = 1.0  # judged by the frames that were read last
-    is_paused: bool = False
+    was_read: bool = False  # whether the loop has read any of it between the last two updates
+    paused_at: int | None = None  # `received` when the pause began
 
-    def update(self, received: int, read: ReadCount, now_s: float) -> None:
+    def update(self, received: int, read: int, now_s: float) -> None:
         """Take new totals. `read` must be the earlier reading, because the loop goes on meanwhile."""
-        read_bytes, heartbeat_bytes = read.bytes - self.read.bytes, int((now_s - self.seen_s) * HEARTBEAT_BYTES_PER_S)
-        self.bytes = max(0, self.bytes + received - self.received - read_bytes - heartbeat_bytes)
-        if read_bytes:
-            self.memory_per_byte = 1 + FRAME_MEMORY_BYTES * (read.frames - self.read.frames) / read_bytes
-        self.received, self.read, self.seen_s = received, read, now_s
+        heartbeat_bytes = int((now_s - self.seen_s) * HEARTBEAT_BYTES_PER_S)
+        self.bytes = max(0, self.bytes + received - self.received - (read - self.read) - heartbeat_bytes)
+        self.received, self.read, self.seen_s, self.was_read = received, read, now_s, read != self.read
 
-    @property
-    def is_over_limit(self) -> bool:
-        """Whether to pause. There is always room for one message, which the loop cannot read until it is whole."""
-        return (self.bytes - self.message_bytes_max) * self.memory_per_byte > BACKLOG_BYTES_MAX
+    def must_wait(self, *, is_short_of_memory: bool, is_stalled: bool) -> bool:
+        """Return whether to pause. There is always room for one message, which the loop cannot read until it is whole.
+
+        A running loop reads from all connections in turn. So one that it has not read from has no whole message.
+        """
+        if is_short_of_memory and (self.was_read or is_stalled):
+            return self.bytes > SMALL_BACKLOG_BYTES
+        return self.bytes > self.message_bytes_max + BACKLOG_BYTES_MAX
 
 
 class ReceiveLimit:
     """The backlogs of the connections to some ports of this process.
 
-    `ports` has the size of each port's largest message. The keys of `counts` are values of `DESCRIPTOR_PROPERTY`.
+    `ports` has the size of each port's largest message. `counts` has the bytes that the loop has read, by the value of
+    `DESCRIPTOR_PROPERTY`.
     """
 
-    def __init__(self, ports: Mapping[int, int], counts: Mapping[bytes, ReadCount]) -> None:
+    def __init__(self, ports: Mapping[int, int], counts: Mapping[bytes, int], poller: Poller) -> None:
         self._ports = ports
         self._counts = counts
+        self._poller = poller
         self._backlogs: dict[int, Backlog] = {}  # by the socket's inode, because descriptors are reused
         self._has_paused = False
+        self._polls = -1
+        self._lowest_bytes = 0  # the process's least memory since the last check
+        self._caught_up_bytes = 0  # its memory when the loop last had nothing left to read
 
     def run(self, status_descriptor: int, stopped: threading.Event) -> None:
-        """Check the connections whenever the process has grown, and while one is paused."""
-        lowest_bytes, rest_s = 0, 0.0
+        """Watch the process's memory until `stopped` is set."""
+        rest_s = 0.0
         while not stopped.wait(max(INTERVAL_S, rest_s)):
             found = _STATUS.search(os.pread(status_descriptor, 1 << 20, 0))
             if found is None:  # A sandbox imitates the file only in part.
                 return
-            descriptors, memory_bytes, began_s = int(found[1]), int(found[2]) * 1024, time.thread_time()
-            if memory_bytes > lowest_bytes + GROWTH_BYTES or self._has_paused:
-                self.check(descriptors)
-                lowest_bytes = memory_bytes
-            lowest_bytes, rest_s = min(lowest_bytes, memory_bytes), REST_FACTOR * (time.thread_time() - began_s)
+            began_s = time.thread_time()
+            self.observe(int(found[1]), int(found[2]) * 1024)
+            rest_s = REST_FACTOR * (time.thread_time() - began_s)
 
-    def check(self, descriptors: int) -> None:
-        """Pause or resume the connections with a descriptor below `descriptors`."""
+    def observe(self, descriptors: int, memory_bytes: int) -> None:
+        """Check the connections with a descriptor below `descriptors`, if memory has grown or one is paused."""
+        is_stalled, self._polls = self._polls == self._poller.polls, self._poller.polls
+        if not is_stalled and not self._poller.unfinished:
+            self._caught_up_bytes = memory_bytes
+        is_short = memory_bytes > self._caught_up_bytes + QUEUED_MEMORY_BYTES_MAX
+        if is_short or self._has_paused or memory_bytes > self._lowest_bytes + GROWTH_BYTES:
+            self._check(descriptors, is_short_of_memory=is_short, is_stalled=is_stalled)
+            self._lowest_bytes = memory_bytes
+        self._lowest_bytes = min(self._lowest_bytes, memory_bytes)
+
+    def _check(self, descriptors: int, *, is_short_of_memory: bool, is_stalled: bool) -> None:
         backlogs = {}
         for descriptor in range(descriptors):
-            with suppress(OSError):  # It is unused or no socket, or ZeroMQ has just closed it.
+            with suppress(OSError, IndexError):  # It is unused or no TCP socket, or ZeroMQ has just closed it.
                 inode = os.fstat(descriptor).st_ino
                 if (backlog := self._measure(descriptor, inode)) is not None:
                     backlogs[inode] = backlog
-                    _pause_or_resume(descriptor, inode, backlog)
-        self._backlogs, self._has_paused = backlogs, any(each.is_paused for each in backlogs.values())
+                    must_wait = backlog.must_wait(is_short_of_memory=is_short_of_memory, is_stalled=is_stalled)
+                    _pause_or_resume(descriptor, inode, backlog, must_wait=must_wait)
+        self._backlogs = backlogs
+        self._has_paused = any(each.paused_at is not None for each in backlogs.values())
 
     def _measure(self, descriptor: int, inode: int) -> Backlog | None:
         """Return the current backlog at a descriptor, or None if it is no connection to one of the ports."""
-        count = self._counts.get(b"%d" % descriptor, ReadCount())
-        read, traffic = ReadCount(count.bytes, count.frames), traffic_on(descriptor)
+        read, traffic = self._counts.get(b"%d" % descriptor, 0), traffic_on(descriptor)
         if (
             traffic is None
             or (port := local_port(descriptor)) not in self._ports
@@ -130,16 +147,18 @@ class ReceiveLimit:
         return backlog
 
 
-def _pause_or_resume(descriptor: int, inode: int, backlog: Backlog) -> None:
-    if backlog.is_paused != backlog.is_over_limit:
-        admit(descriptor, admitted=backlog.is_paused)
-        backlog.is_paused = not backlog.is_paused
+def _pause_or_resume(descriptor: int, inode: int, backlog: Backlog, *, must_wait: bool) -> None:
+    if must_wait != (backlog.paused_at is not None):
+        admit(descriptor, admitted=not must_wait)
+        backlog.paused_at = backlog.received if must_wait else None
         if os.fstat(descriptor).st_ino != inode:  # Another connection has just got the descriptor.
             admit(descriptor, admitted=True)
+    elif backlog.paused_at is not None and backlog.received > backlog.paused_at + GROWTH_BYTES:
+        with_borrowed(descriptor, lambda connection: connection.shutdown(socket.SHUT_RDWR))
 
 
 @contextmanager
-def limiting(ports: Mapping[int, int], counts: Mapping[bytes, ReadCount]) -> Iterator[None]:
+def limiting(ports: Mapping[int, int], counts: Mapping[bytes, int], poller: Poller) -> Iterator[None]:
     """Enforce the limit on the connections to these ports, in a thread, for the time of the block."""
     if not is_supported():
         yield
@@ -147,7 +166,7 @@ def limiting(ports: Mapping[int, int], counts: Mapping[bytes, ReadCount]) -> Ite
     stopped = threading.Event()
     with Path("/proc/self/status").open("rb") as status:  # It stays open, because descriptors may run out.
         thread = threading.Thread(
-            target=ReceiveLimit(ports, counts).run, args=(status.fileno(), stopped), name="receive limit"
+            target=ReceiveLimit(ports, counts, poller).run, args=(status.fileno(), stopped), name="receive limit"
         )
         thread.start()
         try:

@@ -5,16 +5,16 @@ import socket
 import subprocess
 import sys
 from contextlib import closing
-from dataclasses import replace
 
 import pytest
 import zmq
 from waiting import until
+from zmq.utils.monitor import parse_monitor_message
 
 from rewind_cluster.util.traffic import traffic_on
 from rewind_node.network import receive_limit
 from rewind_node.network.listening import local_port
-from rewind_node.network.receive_limit import BACKLOG_BYTES_MAX, CURVE_BYTES, Backlog, ReadCount, ReceiveLimit
+from rewind_node.network.receive_limit import CURVE_BYTES, Backlog, ReceiveLimit, wire_bytes
 from rewind_node.network.transport import Transport
 
 MIB = 1024 * 1024
@@ -82,13 +82,13 @@ def test_the_count_of_read_bytes_is_what_the_kernel_has_received(is_encrypted):
         dealer.connect(f"tcp://127.0.0.1:{router.bind_to_random_port('tcp://127.0.0.1')}")
         dealer.send(b"first")
         descriptor = int(router.recv_multipart(copy=False)[-1].get(receive_limit.DESCRIPTOR_PROPERTY.decode()))
-        before, count = traffic_on(descriptor).received, ReadCount()
+        before, count = traffic_on(descriptor).received, 0
 
         for size in (0, 221, 222, 223, 254, 255, 256, 100_000):
             dealer.send_multipart([b"header", bytes(size)])
-            count.add(router.recv_multipart()[1:], CURVE_BYTES * is_encrypted)
+            count += wire_bytes(router.recv_multipart()[1:], CURVE_BYTES * is_encrypted)
 
-        assert traffic_on(descriptor).received - before == count.bytes
+        assert traffic_on(descriptor).received - before == count
 
 
 class Flooded:
@@ -96,14 +96,17 @@ class Flooded:
 
     def __init__(self, transport, unit):
         self._transport, self._unit, self._unsent = transport, unit, b""
-        self.sent = self.read = 0
+        self.sent = self.read = self.memory = 0
         self.connection = connect(transport.addresses()[0])
         self.connection.setblocking(False)
         self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 * 1024)
-        self.limit = ReceiveLimit({local_port(transport._clients.get(zmq.USE_FD)): MIB}, transport._read_counts)
+        port = local_port(transport._clients.get(zmq.USE_FD))
+        self.limit = ReceiveLimit({port: MIB}, transport._read_counts, transport._poller)
 
     def check(self):
-        self.limit.check(max(map(int, os.listdir("/proc/self/fd"))) + 1)  # noqa: PTH208 - the names are numbers
+        self.limit._lowest_bytes = -2 * MIB
+        descriptors = max(map(int, os.listdir("/proc/self/fd"))) + 1  # noqa: PTH208 - the names are numbers
+        self.limit.observe(descriptors, self.memory + 1)
 
     def send(self):
         """Check the backlog, send some more, and return whether the kernel has taken any."""
@@ -127,6 +130,7 @@ class Flooded:
 @pytest.fixture
 def flood(monkeypatch):
     monkeypatch.setattr(receive_limit, "BACKLOG_BYTES_MAX", MIB)
+    monkeypatch.setattr(receive_limit, "GROWTH_BYTES", MIB)
     with closing(Transport("127.0.0.1:0", "127.0.0.1:0")) as transport:
         made = []
         yield lambda unit: made.append(Flooded(transport, unit)) or made[-1]
@@ -154,20 +158,55 @@ def test_a_paused_connection_goes_on_without_a_loss_once_the_loop_reads(flood):
     assert not flooded.limit._has_paused
 
 
-def test_small_frames_reach_the_limit_sooner_but_one_message_always_fits():
-    def backlog(frame_bytes, unread):
-        made = Backlog(16 * MIB, 0, ReadCount(), 0.0)
-        made.update(1000 * frame_bytes + unread, ReadCount(1000 * frame_bytes, 1000), 0.0)
-        return made
+def test_a_sender_that_cannot_be_paused_is_disconnected(flood):
+    flooded = flood(b"\2" + (50_000).to_bytes(8) + bytes(50_000))
+    flooded.connection.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, 255)
 
-    assert not backlog(100_000, BACKLOG_BYTES_MAX).is_over_limit
-    assert backlog(8, 24 * MIB).is_over_limit
-    assert not backlog(8, 16 * MIB).is_over_limit
+    with pytest.raises(ConnectionError):
+        until(lambda: flooded.send() and flooded.sent > 8 * MIB)
+
+
+def test_a_small_backlog_is_paused_once_the_process_has_grown_much_behind_the_loop(flood):
+    flooded = flood(MESSAGE * 1000)
+    flooded.check()
+    flooded.memory += 2 * receive_limit.QUEUED_MEMORY_BYTES_MAX
+
+    until(lambda: (not flooded.send() and flooded.limit._has_paused) or flooded.sent > 8 * MIB)
+
+    assert flooded.sent < MIB
+    until(lambda: not flooded.limit._has_paused, meanwhile=flooded.receive)
+
+
+def test_a_running_loop_always_gets_the_rest_of_a_large_message():
+    backlog = Backlog(16 * MIB, 0, 0, 0.0)
+    backlog.update(15 * MIB, 0, 0.0)
+
+    assert not backlog.must_wait(is_short_of_memory=True, is_stalled=False)
+    assert backlog.must_wait(is_short_of_memory=True, is_stalled=True)
 
 
 def test_a_year_of_heartbeats_is_no_backlog():
-    year_s, backlog = 365 * 86_400, Backlog(16 * MIB, 0, ReadCount(), 0.0)
+    year_s, backlog = 365 * 86_400, Backlog(16 * MIB, 0, 0, 0.0)
 
-    backlog.update(2 * year_s * (len(HEARTBEAT) + CURVE_BYTES), replace(backlog.read), year_s)
+    backlog.update(2 * year_s * (len(HEARTBEAT) + CURVE_BYTES), 0, year_s)
 
     assert backlog.bytes == 0
+
+
+def test_a_link_with_heartbeats_has_no_connection_left_when_its_socket_is_closed(monkeypatch):
+    with closing(Transport("127.0.0.1:0", "127.0.0.1:0")) as transport:
+        up, events, close = [], [], transport._poller.close
+        transport.dial({transport.addresses()[1]})
+        until(lambda: up, meanwhile=lambda: transport.receive_links(transport.poll(1000), up.append, print, print))
+        link = transport._links._by_address[up[0]]
+
+        def noting_events(each):
+            if each is link.monitor:
+                events.append(parse_monitor_message(each.recv_multipart(zmq.NOBLOCK))["event"])
+            close(each)
+
+        monkeypatch.setattr(transport._poller, "close", noting_events)
+        monkeypatch.setattr("rewind_cluster.util.hanging_up.WAIT_MS", 20_000)
+        transport.dial(set())
+
+    assert events == [zmq.EVENT_DISCONNECTED]

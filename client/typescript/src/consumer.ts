@@ -1,7 +1,7 @@
 import { DeadlineExceeded, InvalidArgument, type RewindError } from "./errors.js";
 import { type AnyEvent, type RecordedEvent, withBytes } from "./events.js";
 import type { Gateways } from "./gateways.js";
-import { isTransient, mayRefuseSeen, NoAnswer } from "./problems.js";
+import { isTransient, NoAnswer } from "./problems.js";
 import { type Filter, filterQuery } from "./reading.js";
 import { onAbort } from "./signals.js";
 import { checkDuration, pause } from "./time.js";
@@ -138,7 +138,6 @@ export class Consumer {
         return { url: exchange.url, events: isBase64 ? (withBytes(events) as Delivered[]) : events };
       } catch (error) {
         if (signal?.aborted) break;
-        if (mayRefuseSeen(error, query.seen)) continue;
         this.#wasInterrupted = true;
         if (!gateways.failOver(exchange.url, error, unrouted)) throw error;
         if (!failures) gateways.onError(error);

@@ -39,6 +39,7 @@ test("an outcome's token covers its version, also without events", async () => {
 
 test("a command may be an instance of a class", async () => {
   class Add {
+    types = ["Added"];
     #step = 2;
     initial() {
       return 0;
@@ -87,7 +88,7 @@ test("a command goes on without its turn if that is held by the decide that awai
 
   await store.handle(stream, { ...sum, decide });
 
-  assert.equal(await store.version(stream), 3);
+  assert.equal(await store.version(stream), 4); // After its empty decision, decide has got its first state again.
 });
 
 test("types refuses an unknown type in the stream and in the decision, but no timers and no tombstone", async () => {
@@ -101,7 +102,8 @@ test("types refuses an unknown type in the stream and in the decision, but no ti
   await store.append(stream, [{ type: "Withdrawn", data: {} }], { expected: 4 });
 
   await rejects(store.handle(stream, known), RewindError, /event 5 .* unknown type Withdrawn/);
-  for (const types of ["Added", [], [1]]) await rejects(store.handle(stream, { ...add, types }), InvalidArgument);
+  for (const types of [undefined, "Added", [], [1]])
+    await rejects(store.handle(stream, { ...add, types }), InvalidArgument);
   assert.equal(await store.version(stream), 5);
 });
 
@@ -139,4 +141,25 @@ test("covers answers for the versions and fields of each kind of tombstone, also
     assert.equal(covers({ ...tombstones[3], metadata: { time: "" } }, 1), false);
     assert.throws(() => covers(tombstones[0], "2"), InvalidArgument);
   }
+});
+
+test("an iterator that a lost race has used up is refused, but a decision may shrink with the state", async () => {
+  const racing = async (decide) => {
+    const stream = unique();
+    const rivals = [event(7)];
+    const outcome = await store.handle(stream, {
+      ...sum,
+      async decide(state) {
+        if (rivals.length) await store.append(stream, rivals.splice(0), { expected: 0 });
+        return decide(state);
+      },
+    });
+    return outcome.state;
+  };
+  const adding = (lines) => () => Array.from(lines, (each) => event(each));
+
+  await rejects(racing(adding([1, 2].values())), InvalidArgument, /give it an array/);
+
+  assert.equal(await racing(adding([1, 2])), 10);
+  assert.equal(await racing((state) => (state ? [] : [event()])), 7);
 });

@@ -160,7 +160,7 @@ test("a subscription ends at an abort, and throws what a reconnection cannot cur
 
 test("rival commands each decide on the state before them", async () => {
   const stream = unique();
-  const count = { initial: () => 0, evolve: (state) => state + 1, decide: async (state) => [event(state + 1)] };
+  const count = { ...sum, evolve: (state) => state + 1, decide: async (state) => [event(state + 1)] };
 
   await Promise.all(numbers(8).map(() => store.handle(stream, count)));
 
@@ -185,7 +185,7 @@ test("a repeated command returns its first outcome, also after later events", as
 
 test("new events are folded as a reader gets them, and not written if that fails", async () => {
   const stream = unique();
-  const command = { initial: () => "", evolve: (_, each) => each.data, decide: () => [event(new Date(0))] };
+  const command = { ...sum, initial: () => "", evolve: (_, each) => each.data, decide: () => [event(new Date(0))] };
 
   await rejects(store.handle(stream, { ...command, evolve: (_, each) => each.data.getTime() }), TypeError);
   await rejects(store.handle(stream, { ...command, decide: () => {} }), InvalidArgument, /array/);
@@ -262,3 +262,16 @@ test("a command whose time is over writes nothing", async () => {
 
   assert.equal(await store.version(stream), 0);
 });
+
+for (const by of ["stream", "prefix"]) {
+  test(`an awaited subscription from now, by ${by}, gets what is appended before its first page is taken`, async () => {
+    const stream = await streamOf(1);
+    const pages = await store.subscribe({ [by]: stream, after: "now" });
+
+    await store.append(stream, [event()], { expected: 1 });
+    await pages.next();
+    await store.append(stream, [event()], { expected: 2 });
+
+    for await (const { events } of pages) if (events.length) return assert.equal(events[0].version, 2);
+  });
+}

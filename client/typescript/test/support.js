@@ -18,7 +18,12 @@ export const onFetch = (options) => rewind.connect({ urls: gateways, timeout: 60
 /** Returns a name that no other test uses. As a prefix, it keeps its streams in one partition. */
 export const unique = () => `{${randomUUID()}}`;
 export const event = (data = 1, fields = {}) => ({ type: "Added", data, ...fields });
-export const sum = { initial: () => 0, evolve: (state, each) => state + (each.data ?? 0), decide: () => [] };
+export const sum = {
+  types: ["Added"],
+  initial: () => 0,
+  evolve: (state, each) => state + (each.data ?? 0),
+  decide: () => [],
+};
 
 export async function all(events) {
   const list = [];

@@ -28,7 +28,10 @@ for await (const event of store.read("order-1")) {
 for await (const event of store.readAll({ bytes: true })) if (!event.erased) is<Uint8Array>(event.data);
 for await (const page of store.subscribe({ stream: "order-1" })) is<string>(page.checkpoint);
 
+for await (const page of await store.subscribe({ after: "now" })) is<string>(page.checkpoint);
+
 const outcome = await store.handle("order-1", {
+  types: ["Placed", "Paid"],
   initial: () => 0,
   evolve: (cents, event) => (event.type === "Paid" ? cents + event.data.cents : cents),
   decide: (cents) => (cents ? [] : [{ type: "Paid", data: { cents: 1 } }]),

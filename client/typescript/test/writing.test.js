@@ -94,17 +94,7 @@ test("data that JSON would change is refused", async () => {
   const stream = unique();
   const circle = {};
   circle.next = circle;
-  const values = [
-    1n,
-    Number.NaN,
-    1 / 0,
-    new Map(),
-    new Set(),
-    new Date("?"),
-    Buffer.from("a"),
-    Promise.resolve(),
-    circle,
-  ];
+  const values = [Number.NaN, 1 / 0, new Map(), new Set(), new Date("?"), Buffer.from("a"), Promise.resolve(), circle];
 
   for (const value of [...values, "\ud83d"]) {
     await rejects(store.append(stream, [event({ list: [value] })], { expected: 0 }), InvalidArgument);
@@ -353,4 +343,20 @@ test("500 appends and commands each take effect once, or throw OutcomeUnknown", 
   await Promise.all(Array.from({ length: 20 }, (_, worker) => write(worker)));
 
   assert.ok(counts.unknown > 10 && counts.written + counts.unknown === 500, JSON.stringify(counts));
+});
+
+test("a bigint is stored as an integer, and each integer beyond the safe ones is read as a bigint", async () => {
+  const stream = unique();
+  const large = [2n ** 53n, -(2n ** 63n), 1234567890123456789n];
+  const data = { large, safe: 2 ** 53 - 1, fraction: 0.1234567890123456, text: 'a\\":12345678901234567890' };
+
+  await store.append(stream, [event(data, { metadata: { large } }), event(2n ** 64n)], { expected: 0 });
+
+  const [first, second] = await all(store.read(stream));
+  assert.deepEqual([first.data, first.metadata, second.data], [data, { large }, 2n ** 64n]);
+  const [, { data: bytes }] = await all(store.read(stream, { bytes: true }));
+  assert.equal(Buffer.from(bytes).toString(), "18446744073709551616");
+  for await (const { events } of store.subscribe({ stream })) {
+    if (events.length) return assert.deepEqual(events[0].data, data);
+  }
 });

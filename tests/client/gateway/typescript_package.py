@@ -34,7 +34,7 @@ STRICT = "--strict --exactOptionalPropertyTypes --noEmit --target es2022 --modul
 COMMAND = """
 import { connect } from "rewind-eventstore";
 const outcome = await connect({ urls: process.env.GATEWAY }).handle("zähler-😀", {
-  id: process.argv[2], initial: () => 0, evolve: (sum, event) => sum + event.data.amount,
+  id: process.argv[2], types: ["Added"], initial: () => 0, evolve: (sum, event) => sum + event.data.amount,
   decide: () => [10, 20].map((amount) => ({ type: "Added", data: { amount } })),
 });
 console.log(JSON.stringify([outcome.version, outcome.state, outcome.events.length]));
@@ -54,7 +54,7 @@ const readers = Promise.all([
 ]);
 while (!isEnding || followed.length < written || consumed.size < written) {
   const count = { initial: () => 0, evolve: (n) => n + 1, decide: () => [{ type: "Counted", data: ++written }] };
-  if (!isEnding && written < consumed.size + 20) await store.handle("counter", count);
+  if (!isEnding && written < consumed.size + 20) await store.handle("counter", { ...count, types: ["Counted"] });
   console.log(Math.min(followed.length, consumed.size));
   await new Promise((resolve) => setTimeout(resolve, 20));
 }

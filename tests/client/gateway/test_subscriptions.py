@@ -108,15 +108,22 @@ def test_one_stream_is_followed_by_its_versions(caller, store):
         assert caller.subscribe_status(**{"stream": "s"} | wrong) == 400
 
 
-def test_with_token_ids_even_the_first_message_of_a_stream_has_a_token_as_its_id(caller, store):
+def test_even_the_first_message_of_a_stream_has_a_token_as_its_id(caller, store):
     store.append("s", [NewEvent("T", b"1"), NewEvent("T", b"2")])
-    with caller.subscribe(stream="s", after="1", token_ids="true") as subscription:  # noqa: S106 - not a password
+    with caller.subscribe(stream="s", after="1") as subscription:
         message_id = subscription.response.readline().removeprefix(b"id: ").strip().decode()
         page = json.loads(subscription.response.readline().removeprefix(b"data: "))
 
     assert (page["events"], page["checkpoint"], page["token"]) == ([], "1", message_id)
     with caller.subscribe({"Last-Event-ID": message_id}, stream="s") as subscription:
         assert [event["data"] for event in subscription.events(1)] == [2]
+
+
+def test_without_token_ids_the_id_of_a_message_is_a_version(caller, store):
+    store.append("s", NewEvent("T", b"1"))
+
+    with caller.subscribe(stream="s", after="1", token_ids="false") as subscription:  # noqa: S106 - not a password
+        assert subscription.response.readline() == b"id: 1\n"
 
 
 def test_a_stream_is_resumed_by_the_token_of_a_page(caller, store):

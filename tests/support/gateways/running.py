@@ -91,7 +91,7 @@ class Subscription:
         if not fields:
             return None
         page = fitting("SubscriptionPage", json.loads(fields[b"data"]))
-        assert fields[b"id"].decode() == page["checkpoint"]
+        assert fields[b"id"].decode() == page.get("token", page["checkpoint"])
         return page
 
     def _line(self) -> bytes:

@@ -90,18 +90,16 @@ def test_members_that_want_different_events_are_shown_with_what_they_want(run: R
     with store.group("mailer", types=["Ordered"]) as old:
         until(lambda: old.partitions)
         alone = run("group", "show", "mailer").stdout
-        with store.group("mailer", types=["Ordered", "Cancelled"], prefix="order-"):
-            both = until(lambda: "order-" in (text := run("group", "show", "mailer").stdout) and text)
+        with store.group("mailer", types=["Ordered", "Cancelled"]):
+            both = until(lambda: "Cancelled" in (text := run("group", "show", "mailer").stdout) and text)
             (shown,) = lines(run("--json", "group", "show", "mailer"))
 
     assert "wants types Ordered\n" in alone
-    assert "different" not in alone
     assert "wants types Ordered\n" in both
-    assert "wants types Cancelled, Ordered in streams order-*\n" in both
-    assert "The members want different events." in both
+    assert "wants types Cancelled, Ordered\n" in both
     assert {each["wanted"] for each in shown["members"]} == {
         "types Ordered",
-        "types Cancelled, Ordered in streams order-*",
+        "types Cancelled, Ordered",
     }
 
 

@@ -121,9 +121,7 @@ class FakeGroups:
             if now_us - known.heard_us >= MEMBER_EXPIRY_US or (member == message.member and message.leaving):
                 del members[member]
         assigned = self.assignment(message.context, message.group).get(message.member, [])
-        wanted = message.wanted and message.wanted.checked()
-        unlike = (f"{known.label} wants {known.wanted}" for known in members.values() if known.wanted != wanted)
-        return AssignmentIs(message.request, sorted(assigned), len(members), next(unlike, ""))
+        return AssignmentIs(message.request, sorted(assigned), len(members))
 
     def assignment(self, context: int, name: str) -> dict[bytes, list[int]]:
         """Return each member's partitions: equal shares, in which members keep those that they already hold."""

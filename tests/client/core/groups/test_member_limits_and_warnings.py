@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from client_lab.groups import add, positions, sent_messages
 
-from rewind.core.base.retrying import WARN_AFTER_US, WARN_AGAIN_US
+from rewind.core.base.retrying import WARN_AFTER_US
 from rewind.core.groups.claim import LEASE_TRUST_US
 from rewind.core.groups.member import FULL_US
 from rewind.errors import AccessDenied, Closed, InvalidArgument
@@ -149,25 +149,6 @@ def test_a_parked_event_that_cannot_be_read_stops_nothing_else(one: Any, make_wo
     assert positions(during) == [3]
     assert asked < 10
     assert positions(after) == [1]
-
-
-def test_members_that_want_different_events_are_named_at_each_of_them(
-    one: Any, make_worker: Any, caplog: pytest.LogCaptureFixture
-) -> None:
-    old = make_worker(one, types=["Ordered"])
-    one.advance(2 * SECOND_US)
-    before = caplog.text
-    new = make_worker(one, types=["Ordered", "Cancelled"])
-    one.advance(10 * SECOND_US)
-    warnings = [record.getMessage() for record in caplog.records]
-    caplog.clear()
-    one.advance(WARN_AGAIN_US)
-
-    assert not before
-    assert len(warnings) == 2
-    assert f"this one wants types Ordered, but {new.who.label} wants types Cancelled, Ordered;" in warnings[1]
-    assert f"this one wants types Cancelled, Ordered, but {old.who.label} wants types Ordered;" in warnings[0]
-    assert len(caplog.records) == 2  # it is logged again each minute
 
 
 def test_a_filter_that_would_not_fit_into_a_message_is_not_reported(one: Any, make_worker: Any) -> None:

@@ -204,13 +204,14 @@ LATER_US = COORDINATOR_GRACE_US
         ([OLD, NEW], [2]),
         ([NEW, OLD, NEW], [1, 3]),
         ([OLD, NEW, EVERYTHING], [3]),
-        ([NEW, OTHER], [1, 2]),  # neither wants all that the other does
-        ([OLD, NEW, OTHER], [1, 2, 3]),
+        ([NEW, OTHER], [1]),  # neither wants all that the other does
+        ([OLD, NEW, OTHER], [2]),
+        ([NEW, OTHER, EVERYTHING], [3]),
         ([OLD, None, NEW], [2, 3]),  # an older client does not say, and may want it all
         ([OLD, None], [1, 2]),
         ([None, None], [1, 2]),
         ([[None, "a"], [None, "ab"]], [1]),
-        ([[None, "a"], [["Ordered"], ""]], [1, 2]),
+        ([[None, "a"], [["Ordered"], ""]], [1]),
     ],
 )
 def test_partitions_go_to_members_whose_filter_covers_all_others(wanted, entitled):
@@ -225,23 +226,35 @@ def test_partitions_go_to_members_whose_filter_covers_all_others(wanted, entitle
     assert sorted(partition for each in has.values() for partition in each) == [1, 2, 3]
 
 
-def test_members_with_different_filters_are_warned_until_one_is_gone():
+def test_a_member_with_a_conflicting_filter_is_refused_once_the_other_is_heard_from():
     coordinator = Coordinator(0)
-    coordinator.attend(ask(1, wanted=OLD), (1, 2), LATER_US)
+    coordinator.attend(ask(1, wanted=NEW), (1, 2), LATER_US)
 
-    new = coordinator.attend(ask(2, wanted=NEW), (1, 2), LATER_US)
-    old = coordinator.attend(ask(1, wanted=OLD), (1, 2), LATER_US)
-    silent = coordinator.attend(ask(3), (1, 2), LATER_US)
-    rows = coordinator.rows((CONTEXT, GROUP), LATER_US)
-    coordinator.attend(ask(2, wanted=NEW, leaving=True), (1, 2), LATER_US)
-    alone = coordinator.attend(ask(1, wanted=OLD), (1, 2), LATER_US)
+    waiting = [coordinator.attend(ask(2, wanted=OTHER), (1, 2), LATER_US + each).partitions for each in (1, 2)]
+    running = coordinator.attend(ask(1, wanted=NEW), (1, 2), LATER_US + 3)
+    refused = coordinator.attend(ask(2, wanted=OTHER), (1, 2), LATER_US + 4)
 
-    assert (new.unlike, old.unlike) == (
-        "m1 wants types Ordered in streams order-*",
-        "m2 wants types Cancelled, Ordered",
-    )
-    assert [row.wanted for row in rows] == ["types Ordered in streams order-*", "types Cancelled, Ordered", ""]
-    assert (silent.unlike, alone.unlike) == ("", "")
+    assert (waiting, running.partitions, refused.code) == ([[], []], [1, 2], Code.INVALID)
+    assert "but m1 in its group wants types Cancelled, Ordered" in refused.text
+    assert [row.wanted for row in coordinator.rows((CONTEXT, GROUP), LATER_US + 4)] == ["types Cancelled, Ordered"]
+
+
+def test_a_member_with_a_conflicting_filter_replaces_one_that_has_died():
+    coordinator = Coordinator(0)
+    coordinator.attend(ask(1, wanted=NEW), (1, 2), LATER_US)
+
+    times = [LATER_US + each for each in (1, MEMBER_EXPIRY_US - 1, MEMBER_EXPIRY_US)]
+
+    assert [coordinator.attend(ask(2, wanted=OTHER), (1, 2), each).partitions for each in times] == [[], [], [1, 2]]
+
+
+def test_a_new_coordinator_refuses_the_member_that_holds_no_partitions():
+    coordinator = Coordinator(0)
+    for now_us in 1, LATER_US:
+        newcomer = coordinator.attend(ask(2, wanted=OTHER), (1, 2), now_us)
+        running = coordinator.attend(ask(1, holds=[1, 2], wanted=NEW), (1, 2), now_us + 1)
+
+    assert (newcomer.code, running.partitions) == (Code.INVALID, [1, 2])
 
 
 def test_member_rows_without_a_filter_field_are_read():

@@ -5,6 +5,8 @@ callback, or in a log handler whose lock the caller holds. So each caller also w
 shortly after it with a conservative error: a write then has an unknown outcome.
 """
 
+import logging
+import weakref
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
@@ -22,6 +24,8 @@ from rewind_cluster.util.interruptible import InterruptibleFuture
 # Callers wait this long past a deadline, because on a busy machine the I/O thread can be tenths of a second late.
 GRACE_US = 750_000
 STUCK = "the store's I/O thread does not respond: does a callback or a log handler block it?"
+
+logger = logging.getLogger("rewind.client")
 
 
 class Watchdog:
@@ -64,16 +68,23 @@ def _timeout_error(call: Call) -> RewindError:
     return DeadlineExceeded(text) if call.kind is RequestKind.READ else Unavailable(text)
 
 
+def _log_unretrieved(pid: int, error: str) -> None:
+    if pid == getpid():
+        logger.error("a submitted append has failed, and nobody has looked at its future: %s", error)
+
+
 class CallFuture(InterruptibleFuture[Any]):
     """The future of a call. It cannot be cancelled, because the request may already have been sent.
 
-    `result` and `exception` return by the call's deadline, whatever the I/O thread does.
+    `result` and `exception` return by the call's deadline, whatever the I/O thread does. As in asyncio, the error of an
+    append that neither has returned is logged when the future is collected, or at the exit.
     """
 
     call: Call | None  # None once the call has completed
     deadline_us: int
     watchdog: Watchdog
     _value: Any = None  # the result, once it can be read without the future's lock
+    _log_error: "weakref.finalize[..., CallFuture] | None" = None
 
     def cancel(self) -> bool:
         """Return False."""
@@ -91,7 +102,11 @@ class CallFuture(InterruptibleFuture[Any]):
 
     def set_exception(self, exception: BaseException | None) -> None:
         """Complete the future with an error."""
-        self.call = None
+        call, self.call = self.call, None
+        if isinstance(call, Append) and not self.done():
+            self._log_error = weakref.finalize(
+                self, _log_unretrieved, getpid(), f"{type(exception).__name__}: {exception}"
+            )
         Future.set_exception(self, exception)
 
     def result(self, timeout: float | None = None) -> Any:
@@ -101,11 +116,18 @@ class CallFuture(InterruptibleFuture[Any]):
         try:
             return Future.result(self, timeout if self.call is None else self._wait(timeout))
         finally:
+            self._mark_retrieved()
             del self  # avoids a reference cycle through the error's traceback
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Return the call's error, None if it has succeeded."""
-        return Future.exception(self, timeout if self.call is None else self._wait(timeout))
+        error = Future.exception(self, timeout if self.call is None else self._wait(timeout))
+        self._mark_retrieved()
+        return error
+
+    def _mark_retrieved(self) -> None:
+        if self._log_error and self.done():
+            self._log_error.detach()
 
     def _wait(self, timeout_s: float | None) -> float | None:
         """Wait for the call's deadline and then for the grace period, and give up on the call after both.

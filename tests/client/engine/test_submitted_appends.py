@@ -1,0 +1,52 @@
+"""A submitted append is not lost in silence, even if its program neither closes the store nor looks at the future."""
+
+import gc
+import subprocess
+import sys
+from uuid import uuid4
+
+import pytest
+from waiting import until
+
+import rewind
+
+BLOCKING = """
+store = rewind.connect(url)
+futures = [store.submit(stream, event, expected) for expected in versions]
+"""
+ASYNCIO = """
+async def main():
+    store = await rewind.connect_async(url)
+    for expected in versions:
+        await store.submit(stream, event, expected)
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize("program", [BLOCKING, ASYNCIO], ids=["blocking", "asyncio"])
+def test_an_exit_waits_for_the_appends_and_reports_those_that_fail(memory, program):
+    stream = uuid4().hex
+    setup = f"import asyncio, rewind; url, stream = {memory.url!r}, {stream!r}; event = rewind.NewEvent('T', b'')"
+
+    ended = subprocess.run(
+        [sys.executable, "-c", f"{setup}; versions = [rewind.ANY] * 500 + [7]{program}"],
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+
+    with rewind.connect(memory.url) as store:
+        assert (store.version(stream), ended.stderr.count("expected version 7")) in ((500, 1), (500, 2))
+
+
+def test_only_an_error_that_nobody_has_retrieved_is_logged(memory, caplog):
+    with rewind.connect(memory.url) as store:
+        futures = [store.submit(f"s-{number}", rewind.NewEvent("T", b""), 7) for number in range(3)]
+        assert futures[0].exception()
+        with pytest.raises(rewind.WrongExpectedVersion):
+            futures[1].result()
+
+    del futures
+    until(lambda: gc.collect() is not None and caplog.messages)
+
+    assert ["'s-2'" in message for message in caplog.messages if "'s-" in message] == [True]

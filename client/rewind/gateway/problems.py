@@ -86,6 +86,8 @@ def problem_of(error: Exception) -> ProblemError:
     if isinstance(error, errors.OutcomeUnknown):  # Its attributes are for a retry in Python.
         return ProblemError(status, type(error).__name__, OUTCOME_UNKNOWN)
     attributes = {name: value for name, value in vars(error).items() if value is not None and name[0] != "_"}
+    if isinstance(error, errors.GroupBehind) and not error.retriable:
+        status = HTTPStatus.CONFLICT
     if isinstance(error, errors.StaleMark):
         attributes |= {"value": mark_json(error.value), "actual": mark_json(error.actual)}
     return ProblemError(status, type(error).__name__, message_for("http", error), attributes)

@@ -141,3 +141,17 @@ def test_an_idle_subscriber_resumes_a_restarted_stream_by_its_token(caller, cont
         after = gone.problem["checkpoint"]
     with caller.subscribe(stream="s", after=after) as resumed:
         assert resumed.events(1)[0]["version"] == 1
+
+
+def test_a_truncation_of_a_parked_event_is_not_worth_a_retry(caller, store):
+    store.append("s", NewEvent("T", b"1"))
+    with store.group("g") as group:
+        next(group).park("no server")
+    body = ANY | {"before": 2}
+
+    refused, forced = (
+        caller.post("/v1/truncate-stream", body),
+        caller.post("/v1/truncate-stream", body | {"force": True}),
+    )
+
+    assert (refused.status, forced.status) == (409, 200)

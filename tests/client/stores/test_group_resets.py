@@ -64,14 +64,32 @@ def test_a_reset_without_skipping_delivers_the_unsettled_events_and_all_after_it
 
 @pytest.mark.parametrize(("last", "skipped"), [(7, 3), (6, 2), (5, 1), (2, 1), (1, 0)])
 def test_a_reset_says_how_many_unsettled_events_it_skips(store, appended, reset, last, skipped):
-    said = reset("--to", appended[last].time.isoformat(), options=["--json"])
+    said = reset("--to", appended[last].time.isoformat(), "--skip", options=["--json"])
 
     assert json.loads(said)["skipped"] == skipped
     assert delivered(store) == set(STREAMS[last + 1 :])
 
 
+def test_a_reset_to_a_time_skips_nothing_unasked(store, fresh_memory, appended, reset, capsys):
+    async def reset_with_asyncio():
+        async with rewind.connect_async(fresh_memory.url) as other:
+            await other.reset_group("g", time)
+
+    time, before = appended[6].time, store.group_status("g").lag
+
+    for call in lambda: store.reset_group("g", time), lambda: asyncio.run(reset_with_asyncio()):
+        with pytest.raises(rewind.InvalidArgument, match=r"up to 2 events.*skip=False"):
+            call()
+    assert program.run(["--servers", fresh_memory.url, "group", "reset", "g", "--to", time.isoformat()])
+    assert ("--no-skip" in capsys.readouterr().err, store.group_status("g").lag) == (True, before)
+
+    reset("--to", appended[1].time.isoformat())
+    assert delivered(store) == set(STREAMS[2:])
+
+
 @pytest.mark.usefixtures("appended")
 def test_the_command_prints_the_skipped_events_and_the_library_logs_them(store, reset, caplog):
+    caplog.set_level("INFO", "rewind.client")
     said = reset("--to", "now")
     store.reset_group("g", None)
     store.reset_group("g", NOW, skip=False)

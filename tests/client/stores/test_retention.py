@@ -4,13 +4,14 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from unittest.mock import patch
 from uuid import uuid4
 
 import pytest
+from client_lab.both_shells import AsyncioShell, BlockingShell
 from waiting import until
 
 import rewind
@@ -300,3 +301,22 @@ def test_invalid_limits_are_refused(clicks: Clicks, limits: dict[str, Any]) -> N
 def test_the_retention_of_a_missing_context_cannot_be_set(clicks: Clicks) -> None:
     with pytest.raises(rewind.ContextNotFound):
         clicks.store.set_retention("nowhere", max_events=1)
+
+
+@pytest.mark.parametrize("kind", [BlockingShell, AsyncioShell])
+def test_a_limit_is_lifted_only_by_none_or_by_a_call_without_limits(
+    memory: MemoryCluster, clicks: Clicks, kind: Any
+) -> None:
+    shell, month = kind(memory.url), timedelta(days=30)
+
+    def limits(**given: Any) -> tuple[object, object]:
+        context = shell.call("set_retention", clicks.name, **given)
+        return context.max_age, context.max_events
+
+    with closing(shell):
+        assert limits(max_age=month) == limits(max_age=month) == (month, None)
+        with pytest.raises(rewind.InvalidArgument, match="lift it with max_age=None"):
+            limits(max_events=1000)
+        assert limits(max_age=month, max_events=1000) == (month, 1000)
+        assert limits(max_age=None, max_events=1000) == (None, 1000)
+        assert limits() == (None, None)

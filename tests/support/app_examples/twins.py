@@ -103,7 +103,7 @@ class Twins:
         calls = [("erase", [version]), ("erase", [version]), ("truncate_stream", version), ("delete_stream",)]
         name, *arguments = self._random.choice(calls)
         for side in self.sides:
-            getattr(side.store, name)(stream, *arguments)
+            getattr(side.store, name)(stream, *arguments, **{} if name == "erase" else {"force": True})
         self._clock.now_s += cache.TRUSTED_S  # Until then, a repeated ID may return erased data on either side.
 
     def _fire(self, _stream):

@@ -75,12 +75,12 @@ class Context:
                     self.store.erase_fields(stream, versions, [random.choice(FIELDS)])
 
     def expire(self, left, **policy):
-        self.store.set_retention(self.name, **{"max_age": None} | policy)
+        self.store.set_retention(self.name, **policy)
         until(
             lambda: sum(len(list(self.store.read(each, after=None, reverse=True))) for each in STREAMS) == left,
             "the events have expired",
         )
-        self.store.set_retention(self.name, max_age=None)
+        self.store.set_retention(self.name)
 
     def meaning(self, stream):
         """Return each event's content, and for each tombstone which of the events it covers."""

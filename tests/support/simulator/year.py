@@ -154,7 +154,7 @@ class Year(SmallWorld):
         client.connect()
         self.until(self.serves)
         context = self._call(client.calls.create_context(name, False, None))
-        self._call(client.calls.set_retention(name, timedelta(days=30), 1000, None))
+        self._call(next(client.calls.set_retention(name, timedelta(days=30), 1000, None)))
         self._change(lambda: [ContextLimits(name, 10**9, 10**9)])
         tenant = Calls(client.core.routing, CALL_TIMEOUT_US)
         tenant.open_context(context, client.core.cluster_id)

@@ -114,7 +114,7 @@ def test_only_a_timer_that_is_truncated_away_is_reported_as_lost(store, put, mak
         put(stream, Timer("t", AT))
     make().pending()
     for stream, more in (("truncated", []), ("kept", [Timer.keep()]), ("cancelled", [Timer.cancel("t")])):
-        store.truncate_stream(stream, put(stream, Added(1), *more).first_version)
+        store.truncate_stream(stream, put(stream, Added(1), *more).first_version, force=True)
     store.delete_stream("deleted")
     store.erase("erased", [1])
 

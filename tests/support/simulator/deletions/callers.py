@@ -6,6 +6,7 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count, pairwise
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -233,9 +234,24 @@ class Caller:
                 return
             is_append = isinstance(call, Append)
             record = self._recorder(calls, call, call.parts[0], None if force else start) if is_append else None
-            self.start(call, partial(step, record))
+            (self._start_all if isinstance(call, dict) else self.start)(call, partial(step, record))
 
         step(None, None)
+
+    def _start_all(self, requests: dict[int, Any], done: Callable[[Any], None]) -> None:
+        """Start requests together, and pass on their results by key, or the first error, as the engines do."""
+        pending = set(requests)
+
+        def ended(key: int | None, _: Call | None) -> None:
+            pending.discard(key)
+            if not pending:
+                error = next((each.error for each in requests.values() if each.error), None)
+                done(SimpleNamespace(error=error, result={key: each.result for key, each in requests.items()}))
+
+        for key, request in requests.items():
+            self.start(request, partial(ended, key))
+        if not requests:
+            ended(None, None)
 
     def _groups(self, context: int, partition: int) -> dict[str, GroupState]:
         """Return copies of the states that a partition's leader has of a context's groups."""
@@ -358,10 +374,12 @@ def as_query(matches: Sequence[Sequence[Sequence[str]]] | None) -> list[Match] |
 
 
 def _is_behind(group: GroupState, stream: str, request: DeletionRequest, view: View) -> bool:
-    """Return whether a group has yet to settle an event that a request would delete."""
+    """Return whether a group has yet to settle an event that a request would delete, or has parked a truncated one."""
     backlogs = [each.position for each in group.backlogs if each.stream == stream]
     return any(
-        not group.is_settled(event.position) or any(position <= event.position for position in backlogs)
+        not group.is_settled(event.position)
+        or any(position <= event.position for position in backlogs)
+        or (request.tombstone is Tombstone.TRUNCATED and event.position in group.parked)
         for event in view.stream(stream)
         if request.tombstone is Tombstone.DELETED or event.version < request.before
     )

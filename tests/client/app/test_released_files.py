@@ -37,7 +37,7 @@ def schemas(folder):
     found = []
     for name in ("view.db", "timers.db"):
         with closing(sqlite3.connect(folder / name)) as connection:
-            found += connection.execute("SELECT sql FROM sqlite_master")
+            found += connection.execute("SELECT sql FROM sqlite_master WHERE type != 'view'")
     return found
 
 

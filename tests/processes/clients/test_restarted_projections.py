@@ -153,5 +153,5 @@ def test_it_takes_turns_with_a_runner_of_the_last_release(make_cluster, applicat
     last_release(source := tmp_path / "release")
 
     for how in "run", "catch_up":
-        assert application.goes_on(cluster, how)
         assert application.goes_on(cluster, how, source)
+        assert application.goes_on(cluster, how)

@@ -363,3 +363,38 @@ def test_the_examples_of_the_manual_run(url, tmp_path, monkeypatch):
 
     with runpy.run_path(str(tmp_path / "page.py"))["names"]() as names:
         assert names == {"order-1": (1, None)}
+
+
+@pytest.mark.parametrize("stream", ["customer-7", "shop/customer:7", "{customer_7}"])
+def test_a_persons_own_stream_that_names_no_owner_is_refused_until_it_is_erased_or_skipped(store, stream):
+    write(store, stream, Shipped("Elm"))
+    write(store, "a", Placed(7, name="Ada"))
+    before = stored(store)
+
+    with pytest.raises(InvalidArgument, match=r"named after the person.*address.*erase_fields"):
+        commands(store).forget("customer:7")
+
+    assert stored(store) == before
+    assert matched(commands(store).forget("customer:7", skip=[stream], dry_run=True)) == {"a": {"name": 1}}
+    store.erase_fields(stream, rewind.ALL, ["address"])
+    assert matched(commands(store).forget("customer:7")) == {"a": {"name": 1}}
+
+
+def test_a_stream_that_only_has_a_persons_number_or_names_its_owner_later_is_no_obstacle(store):
+    for stream in "cart-7", "customer-17", "customer-70", "noncustomer-7":
+        write(store, stream, Shipped("Oak"))
+    write(store, "customer-7", Shipped("Elm"), Referred(7))
+
+    assert matched(commands(store).forget("customer:7")) == {"customer-7": {"address": 1}}
+
+
+def test_a_subclass_inherits_its_personal_fields_unless_it_has_an_entry(store):
+    gift, stock = (dataclass(type(name, (Placed,), {})) for name in ("Gift", "Stock"))
+    late = dataclass(type("Late", (stock,), {}))
+    codec = Codec(
+        Placed | gift | stock | late, tags={"customer": "customer"}, personal={Placed: PERSONAL[Placed], stock: {}}
+    )
+    for cls in Placed, gift, stock, late:
+        store.append(cls.__name__, codec.encode(cls(7, name="Ada")))
+
+    assert matched(commands(store, codec).forget("customer:7")) == {"Placed": {"name": 1}, "Gift": {"name": 1}}

@@ -30,7 +30,7 @@ class Finding:
         count: The number of events that have the problem.
         stream: The stream of the first such event.
         version: The version of the first such event.
-        key: The key that no field reads, if that is the problem.
+        key: The key that no field reads, or the field that is read with another value, if that is the problem.
     """
 
     type: str

@@ -29,8 +29,8 @@ def event(name, data, version=1):
     return rewind.Event("a", version, name, packed, 0, 0, 0, uuid4().bytes, None)
 
 
-def unread(codec, *datas, name=None):
-    report = codec.check([event(name or codec.types[0], data) for data in datas])
+def unread(codec, *datas, name=None, ignore=()):
+    report = codec.check([event(name or codec.types[0], data) for data in datas], ignore=ignore)
     assert not report.failures
     return {each.key: each.count for each in report.unread}
 
@@ -116,7 +116,11 @@ def test_unread_keys_are_found_within_lists_and_dictionaries_whose_keys_are_hidd
 
     data = {"lines": [{"sku": ""}, {"size": None}], "by_mail": {"ada@x": {"size": 1}}, "free": {"a": {}}, "id": 1}
 
-    assert unread(Codec(Placed), data, data) == {"lines.size": 2, "by_mail.*.size": 2, "id": 2}
+    assert unread(Codec(Placed), data, data, ignore=["Placed.number"]) == {
+        "lines.size": 2,
+        "by_mail.*.size": 2,
+        "id": 2,
+    }
 
 
 def test_keys_that_aliases_validators_and_functions_read_are_not_reported(caplog):
@@ -161,3 +165,37 @@ def test_a_report_is_limited_and_says_so(monkeypatch):
 
     assert len(report.failures) == 3
     assert "event 3 of stream 'a' and 2 more, of type 'Type3', is the first that is not listed" in str(report)
+
+
+@dataclass
+class Invoiced:
+    net: int
+    total: int = 0
+    key: UUID = field(default_factory=uuid4)
+
+    def __post_init__(self):
+        self.total = self.net * 121 // 100
+
+
+def test_a_check_fails_for_each_event_that_is_read_with_other_values_even_after_a_warning(caplog):
+    codec, key = Codec(Invoiced, old={"Billed": lambda data: Invoiced(data["net"])}), str(uuid4())
+    right, changed, varying = {"net": 100, "total": 121, "key": key}, {"net": 100, "total": 119, "key": key}, {"net": 0}
+    events = [event("Invoiced", data) for data in (right, changed, changed, varying, varying)]
+    events.append(event("Billed", {"net": 1}))
+    assert codec.decode(events[1]).total == 121
+    assert "another value" in caplog.text
+
+    report = codec.check(events)
+
+    found = {f"{each.type}.{each.key}": each.count for each in report.failures}
+    assert (bool(report), found) == (False, {"Invoiced.total": 2, "Invoiced.key": 2, "Billed.key": 1})
+    assert "ignore=['Invoiced.total']" in str(report)
+    assert codec.check(events, ignore=found)
+
+
+def test_a_check_fails_for_a_renamed_field():
+    @dataclass
+    class Placed:
+        rebate: int = 0
+
+    assert not Codec(Placed).check([event("Placed", {"discount": 300})])

@@ -12,7 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from rewind.cli.terminal import EscapingConsole, EscapingTable
-from rewind.events import Event
+from rewind.events import PROVENANCE_KEY, Event
 from rewind.formats.json_values import minified
 from rewind.formats.lines import data_fields, metadata_fields
 from rewind.formats.metadata import json_metadata
@@ -94,6 +94,7 @@ def format_data(data: bytes) -> str:
 def format_metadata(event: Event) -> str:
     """Format an event's tags and metadata for display, if it has any."""
     tags, packed = split_tags(event.packed_metadata)
-    metadata = json_metadata(packed)
+    if metadata := json_metadata(packed):
+        metadata = {key: value for key, value in metadata.items() if key != PROVENANCE_KEY}
     text = "".join(f"  {escape_text(json.dumps(each, ensure_ascii=False))}" for each in (tags, metadata) if each)
     return f"{text}  <{len(packed or ())} bytes of metadata>" if metadata is None else text

@@ -1,8 +1,14 @@
-"""Timers as they are decided and stored. A `$timers` event lists all pending timers of its stream; the last counts."""
+"""Timers as they are decided and stored. A `$timers` event lists all pending timers of its stream; the last counts.
+
+A timer's source is the first event that lists it. An event that is written to outlast that one repeats the source in
+its metadata: under `$sources` the identities, and after a renewal under `$metadata` what the timers' events inherit.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from typing import Any, NamedTuple
+from uuid import UUID
 
 import msgspec
 
@@ -10,12 +16,15 @@ from rewind.app.base.logs import log
 from rewind.errors import InvalidArgument, TooLarge
 from rewind.events import Event
 from rewind_cluster.names import shown
-from rewind_cluster.util.formatting import EPOCH
+from rewind_cluster.util.formatting import EPOCH, MICROSECOND
 
 # Each change writes all timers of the stream again, so their number and their names are limited.
 TIMERS_MAX = 64
 NAME_LENGTH_MAX = 255
 DELAY_MAX = timedelta(days=365_250)  # It keeps a timer within the years 1 to 9999.
+
+SOURCES_KEY = "$sources"
+METADATA_KEY = "$metadata"
 
 _decode = msgspec.json.Decoder(dict[str, datetime]).decode
 
@@ -27,9 +36,8 @@ class Timer:
     A stream has at most 64 timers. `at` is converted to UTC. If a daily timer's local hour may be skipped when the
     clocks change, such as 02:30, set the hour again each day with `replace(hour=2, minute=30)`.
 
-    An append that changes timers begins with a `$timers` event, which readers without a type filter see. A timer beyond
-    the context's `max_age` fires only if its stream writes its timers again in time. The worker warns of such a timer,
-    and also of a timer that was lost.
+    An append that changes timers begins with a `$timers` event, which readers without a type filter see. In a context
+    with retention, the worker appends that event again before it expires.
     """
 
     name: str
@@ -86,6 +94,41 @@ class Fired(_Cancel):
 class _Keep(Timer):
     def __repr__(self) -> str:
         return "Timer.keep()"
+
+
+class TimerSource(NamedTuple):
+    """The identity of the event that has set a timer, and the metadata for the timer's events."""
+
+    identity: str
+    metadata: dict[str, Any]
+
+
+def sources_in(
+    timers: Mapping[str, datetime],
+    event_id: UUID,
+    provenance: str | None,
+    stored: Mapping[str, Any],
+    inherited: dict[str, Any],
+) -> dict[str, TimerSource]:
+    """Return the source of each timer of an event: that event, unless its `stored` metadata names another."""
+    identities, metadata = (_dict_or(stored.get(key), {}) for key in (SOURCES_KEY, METADATA_KEY))
+    # The ID is not enough, because a command's ID can be used again after a deletion.
+    return {
+        name: TimerSource(
+            str(identities.get(name) or provenance or f"{event_id.hex}:{(at - EPOCH) // MICROSECOND}"),
+            _dict_or(metadata.get(name), inherited),
+        )
+        for name, at in timers.items()
+    }
+
+
+def _dict_or(value: object, default: dict[str, Any]) -> dict[str, Any]:
+    return value if isinstance(value, dict) else default
+
+
+def has_keep(decision: Sequence[object]) -> bool:
+    """Return whether a decision has `Timer.keep()`."""
+    return any(isinstance(each, _Keep) for each in decision)
 
 
 def check_datetime(what: str, time: object, advice: str = "") -> datetime:

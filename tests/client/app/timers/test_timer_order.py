@@ -3,7 +3,7 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from app_examples.domain import CODEC, Added, commands_on, evolve, refuse, ring
+from app_examples.domain import CODEC, Added, commands_on, evolve, ring
 from waiting import until
 
 import rewind
@@ -122,18 +122,6 @@ def test_only_a_timer_that_is_truncated_away_is_reported_as_lost(store, put, mak
 
     [warning] = caplog.messages
     assert "of stream 'truncated' will not fire" in warning
-
-
-def test_a_timer_beyond_the_retention_draws_one_warning(store, url, put, make, caplog):
-    store.set_retention(url.rpartition("/")[2], max_age=30 * DAY)
-    timers = make(bad=refuse)
-    put("s", Timer("near", datetime.now(UTC) + 29 * DAY))
-    for n in range(2):
-        put(f"s-{n}", Timer(f"far:{n}", datetime.now(UTC) + 31 * DAY))
-        timers.pending()
-
-    [warning] = caplog.messages
-    assert "'far:0' of stream 's-0' is set further ahead" in warning
 
 
 @pytest.mark.slow

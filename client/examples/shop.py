@@ -49,10 +49,8 @@ def evolve(_: str, event: Order) -> str:
     return event.current_type if isinstance(event, Erased) else type(event).__name__
 
 
-def place(status: str, buyer: str) -> list[Order | Timer]:
+def place(buyer: str) -> list[Order | Timer]:
     """Place an order, which must be paid in time."""
-    if status:
-        raise ValueError("the order exists")
     return [Placed(buyer), Timer.after("unpaid", TIME_TO_PAY)]
 
 
@@ -159,7 +157,7 @@ def main(arguments: list[str] | None = None) -> None:
                 print(*tx.execute("SELECT buyer, status FROM orders WHERE id = ?", (order,)).fetchone())
 
         with timers, view, reactor, store.subscribe_stream(STOCK, after=rewind.NOW) as answers:
-            placed = orders.execute(order, lambda status: place(status, "Ada"), id="request-1")
+            placed = orders.start(order, place("Ada"), id="request-1")
             print_row(placed.token)
             cause = f"{order}:{placed.version}"
             print(next(event.type for event in answers if event.metadata.get("causation_id") == cause))

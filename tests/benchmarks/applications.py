@@ -50,6 +50,8 @@ Figures = dict[str, list[float]]  # each side's figure of each round
 WORKLOADS = {
     "new-1": ("commands a second on new streams, 1 thread", methodcaller("new", 1)),
     "new-16": ("commands a second on new streams, 16 threads", methodcaller("new", THREADS)),
+    "start-1": ("new streams a second with `start`, 1 thread", methodcaller("new", 1, "start")),
+    "start-16": ("new streams a second with `start`, 16 threads", methodcaller("new", THREADS, "start")),
     "cold-1": ("commands a second on cold streams, 1 thread", methodcaller("cold", 1)),
     "cold-16": ("commands a second on cold streams, 16 threads", methodcaller("cold", THREADS)),
     "cached-1": (f"{CACHED}, 1 thread", methodcaller("cached", 1)),
@@ -98,12 +100,12 @@ class Side:
         shop.tune_for(threads)
         return rate(shop.add_item, orders, threads)
 
-    def new(self, threads: int) -> float:
+    def new(self, threads: int, method: str = "place") -> float:
         """Return the rate of commands that begin a stream."""
         with closing(self._open()) as shop:
             shop.tune_for(threads)
-            rate(shop.place, new_orders(WARM_UP), threads)
-            return rate(shop.place, new_orders(self._size), threads)
+            rate(getattr(shop, method), new_orders(WARM_UP), threads)
+            return rate(getattr(shop, method), new_orders(self._size), threads)
 
     def cold(self, threads: int) -> float:
         """Return the rate of commands that must read their stream. Each round makes the streams one event longer."""

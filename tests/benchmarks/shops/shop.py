@@ -38,6 +38,9 @@ class Shop(Protocol):
     def place(self, order: UUID) -> Any:
         """Begin an order, and return a token for that."""
 
+    def start(self, order: UUID) -> object:
+        """Begin an order in the fastest way."""
+
     def add_item(self, order: UUID) -> None:
         """Load an order, and add an item on condition that the order has not changed."""
 

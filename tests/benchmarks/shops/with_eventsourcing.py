@@ -157,6 +157,8 @@ class EventsourcingShop:
         placed = Placed(order, 1, datetime.now(UTC), uuid4(), ADDRESS)
         return self._shop.save(placed, _fold(None, [placed]))[-1].notification.id
 
+    start = place
+
     def add_item(self, order: UUID) -> None:
         """Add an item."""
         state = self._shop.repository.get(order, projector_func=_fold)

@@ -1,8 +1,8 @@
 """Repair of corrupt replicas.
 
 A `Repair` checks a replica's log, and names the first index that it needs from other nodes (`wanted`). This module
-fetches those entries, and loads the replica again when the repair is done. The replica then *rebuilds* its indexes by
-applying its log. The throttle paces both like a copy.
+fetches those entries, and loads the replica again when the repair is done. The replica then rebuilds its indexes
+(`rewind_node.maintenance.rebuilds`). The throttle paces both like a copy.
 
 An unrepairable replica of partition 0 no longer updates the map, but the node's other replicas keep serving and need to
 know the contexts. So the node fetches partition 0's log from its leader and applies it to the map only. An
@@ -20,9 +20,9 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.peer_messages import EntriesAre, FetchEntries
+from rewind_node.maintenance.rebuilds import mark_rebuild
 from rewind_node.partition.applied.applying import apply_to_map
 from rewind_node.partition.repair import FETCH_ENTRIES, FETCH_REPEAT_US, Repair, RepairPhase
-from rewind_node.partition.replica import APPLY_BYTES_MAX, Replica
 from rewind_node.state import State
 from rewind_node.state.commit_indexes import StoredCommit
 from rewind_node.state.in_sync import FRESH_US
@@ -30,7 +30,6 @@ from rewind_node.state.in_sync import FRESH_US
 REPAIRS_MAX = 5  # after this many repairs without `SERVED_US` of service between, another would fail too
 SERVED_US = 3600 * 1_000_000  # a repair counts as successful after this long in service
 STOPPED = "it is stopped, because a data directory has gone back in time"
-REBUILD_SLICE_BYTES = 256 * 1024  # Applying so many bytes of single appends takes about 10 ms.
 
 
 @dataclass(slots=True)
@@ -53,7 +52,6 @@ class DamagedReplicas:
         self._fetched_us: dict[int, int] = {}  # when entries were last requested, by partition
         self._given_up: set[int] = set()  # unrepairable replicas that have been logged
         self._histories: dict[int, RepairHistory] = {}
-        self._rebuilding: dict[Replica, int] = {}  # each with the last index of its log when it was repaired
 
     def start_repair(
         self,
@@ -132,17 +130,16 @@ class DamagedReplicas:
 
     @property
     def is_active(self) -> bool:
-        """Whether a repair or a rebuild is unfinished, even if it waits for another node."""
-        return bool(self._rebuilding) or any(not repair.has_ended for repair in self._state.repairs.values())
+        """Whether a repair is unfinished, even if it waits for another node."""
+        return any(not repair.has_ended for repair in self._state.repairs.values())
 
     @property
     def is_due(self) -> bool:
         """Whether a slice could be done now."""
-        is_rebuilding = any(replica.applied < replica.raft.commit for replica in self._rebuilding)
-        return is_rebuilding or any(repair.has_work for repair in self._state.repairs.values())
+        return any(repair.has_work for repair in self._state.repairs.values())
 
     def work(self, *, wait: bool) -> bool:
-        """Do a slice of one repair and of one rebuild, unless the throttle says `wait`; return whether it did any."""
+        """Do a slice of one repair, unless the throttle says `wait`; return whether it did any."""
         repair = None if wait else next((each for each in self._state.repairs.values() if each.has_work), None)
         if repair is not None:
             repair.work()
@@ -152,7 +149,7 @@ class DamagedReplicas:
                 self.mark_diverged(repair)
             elif repair.wanted is not None:
                 self._fetch_entries(repair, repair.wanted)
-        return self._rebuild(wait=wait) or repair is not None
+        return repair is not None
 
     def poll(self) -> None:
         """Repeat the requests for entries, and log the repairs that have failed; called ten times a second."""
@@ -215,27 +212,11 @@ class DamagedReplicas:
 
     def _finish_repair(self, partition: int, repair: Repair) -> None:
         state = self._state
+        if partition != CONTROL:
+            mark_rebuild(state.store, partition)
         state.store.commit()
         del self._state.repairs[partition]
         self._histories[partition].ended_us = state.now_us
         self._fetched_us.pop(partition, None)
         state.log.warning("a replica has been repaired", partition=partition, entries=repair.repaired)
         self._load_replica(partition)
-        if partition != CONTROL and (replica := state.replicas.get(partition)):
-            self._rebuilding[replica] = replica.raft.log.last_index
-
-    def _rebuild(self, *, wait: bool) -> bool:
-        """Set how much the rebuilding replicas may apply in this turn, and return whether one applies anything."""
-        state, is_applying = self._state, False
-        for replica, last_index in list(self._rebuilding.items()):
-            is_in_service = state.replicas.get(replica.partition) is replica
-            # An elected replica must not keep its partition waiting.
-            if not is_in_service or replica.raft.led_term or replica.applied >= last_index:
-                replica.apply_bytes_max = APPLY_BYTES_MAX
-                del self._rebuilding[replica]
-            else:
-                replica.apply_bytes_max = 0 if wait or is_applying else REBUILD_SLICE_BYTES
-            if is_in_service and replica.apply_bytes_max and replica.applied < replica.raft.commit:
-                state.touch(replica)
-                is_applying = True
-        return is_applying

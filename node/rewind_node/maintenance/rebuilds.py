@@ -1,0 +1,107 @@
+"""Rebuilds: replicas that have their log and vote, and apply it in the background to get their indexes.
+
+A repaired replica rebuilds, and so does one that replaces the replica of a node that is down. Its partition survives
+the next failure as soon as the log has arrived, so such a node receives all its logs before it applies any.
+
+A rebuilding replica serves no reads, and its node is not ready. If it is elected, it applies at full speed, and
+transfers leadership if it has much left. A row in the store lets a restart continue the rebuild.
+"""
+
+from rewind_node.partition.data_partition import DataPartition
+from rewind_node.partition.replica import APPLY_BYTES_MAX
+from rewind_node.state import State
+from rewind_node.storage.base.layout import NODE
+from rewind_node.storage.log.store import Store
+
+SLICE_BYTES = 256 * 1024  # Applying so many bytes of single appends takes about 10 ms.
+COPY_PAUSE_US = 1_000_000  # If no entries of a copy have come for so long, the node has time to apply.
+
+
+def _key(partition: int) -> str:
+    return f"rebuilding:{partition}"
+
+
+def mark_rebuild(store: Store, partition: int) -> None:
+    """Record that a data partition's replica rebuilds when it is loaded; the caller commits."""
+    store.put_node_value(_key(partition), b"")
+
+
+def is_marked(store: Store, partition: int) -> bool:
+    """Return whether a replica's rebuild is unfinished, or raise `DamagedError`."""
+    return store.node_value(_key(partition)) is not None
+
+
+def replaces_dead_node(state: State, partition: int) -> bool:
+    """Return whether this node takes a partition over from a node that is down.
+
+    A move from a live node builds the indexes first, so that the partition never has fewer replicas that serve.
+    """
+    nodes = state.cluster_map.converged(partition).replicas
+    return any(state.cluster_map.successor(node) == state.me.id and not state.peers.is_up(node) for node in nodes)
+
+
+class Rebuilds:
+    """A node's rebuilding replicas, of which one at a time applies entries. The throttle calls `work`."""
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._last_indexes: dict[DataPartition, int] = {}  # A rebuild ends when it has applied this entry.
+
+    def add(self, replica: DataPartition) -> None:
+        """Begin or continue the rebuild of a replica that was just loaded."""
+        replica.is_rebuilding, replica.apply_bytes_max = True, 0
+        self._last_indexes[replica] = replica.raft.log.last_index
+
+    @property
+    def is_active(self) -> bool:
+        """Whether a rebuild is unfinished, even if it waits for entries."""
+        return bool(self._last_indexes)
+
+    @property
+    def is_due(self) -> bool:
+        """Whether a slice could be done now."""
+        is_behind = any(replica.applied < replica.raft.commit for replica in self._last_indexes)
+        return is_behind and not any(map(self._is_receiving, self._last_indexes))
+
+    def _is_receiving(self, replica: DataPartition) -> bool:
+        queue = self._state.append_queues.get(replica.partition)
+        return queue is not None and (bool(queue) or self._state.now_us - queue.copied_us < COPY_PAUSE_US)
+
+    def work(self, *, wait: bool, is_free: bool) -> bool:
+        """Set how much each replica may apply in this turn, and return whether one applies anything.
+
+        `is_free`: no client would notice a long turn, so checkpoints may be larger, which saves merges.
+        """
+        state, is_applying = self._state, False
+        wait = wait or any(map(self._is_receiving, self._last_indexes))
+        for replica in list(self._last_indexes):
+            if state.replicas.get(replica.partition) is not replica:
+                del self._last_indexes[replica]
+                continue
+            if self._is_finished(replica):
+                self._finish(replica)
+                continue
+            if replica.raft.led_term:  # It must not keep its partition waiting.
+                replica.apply_bytes_max = APPLY_BYTES_MAX
+            else:
+                replica.apply_bytes_max = 0 if wait or is_applying else SLICE_BYTES
+            if replica.apply_bytes_max and replica.applied < replica.raft.commit:
+                replica.index.share_checkpoint_rows(1 if is_free else len(state.cluster_map.partitions))
+                state.touch(replica)
+                is_applying = True
+        return is_applying
+
+    def _is_finished(self, replica: DataPartition) -> bool:
+        last_index = replica.raft.log.last_index
+        # A learner's log still grows, and a new leader may have truncated a voter's.
+        if replica.partition in self._state.append_queues or last_index < self._last_indexes[replica]:
+            self._last_indexes[replica] = last_index
+        return replica.applied >= max(1, self._last_indexes[replica])
+
+    def _finish(self, replica: DataPartition) -> None:
+        del self._last_indexes[replica]
+        replica.is_rebuilding, replica.apply_bytes_max = False, APPLY_BYTES_MAX
+        replica.index.share_checkpoint_rows(len(self._state.cluster_map.partitions))
+        replica.store.engine.delete(NODE, [_key(replica.partition).encode()])
+        self._state.touch(replica)
+        self._state.log.info("a replica has built its indexes, and serves reads", partition=replica.partition)

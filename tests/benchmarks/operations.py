@@ -22,7 +22,17 @@ import click
 from own_cluster import MEGABYTE, check_disk_space
 from programs import exit_on_error, say
 from stores.large import many_streams
-from stores.large.many_streams import COHORT, DAMAGED, ERASED, FORGOTTEN, MARKED, Filled, address, partition_of
+from stores.large.many_streams import (
+    COHORT,
+    DAMAGED,
+    ERASED,
+    FORGOTTEN,
+    MARKED,
+    PARTITIONS,
+    Filled,
+    address,
+    partition_of,
+)
 from stores.large.operated_cluster import EVENT, STEADY_PREFIX, Cost, OperatedCluster, SteadyWriter
 from stores.large.subjects import COLUMNS
 from stores.postgresql_servers import SCHEMA, STANDBYS, PostgresqlServers
@@ -154,7 +164,10 @@ class Operations:
         cluster.kill(node)
         shutil.rmtree(node.directory)
         with cluster.measuring("a copy of all replicas to an emptied node"):
-            cluster.start_node(node)
+            with cluster.measuring("the part of a copy until the node votes in all partitions"):
+                began_s = time.monotonic()
+                cluster.start_node(node)
+                cluster.wait_until(lambda: (last := cluster.latest(node)).time_s > began_s and last.votes == PARTITIONS)
             cluster.run("rewind", "status", "--wait")
 
     def fail_over(self) -> None:

@@ -34,6 +34,7 @@ class Sample(msgspec.Struct):
     segments: int = 0
     merging_rows: int = 0
     has_index_work: bool = False
+    votes: int = 0  # the number of data partitions in which it votes
     compacted: dict[int, int] = {}  # by partition
 
 
@@ -81,6 +82,7 @@ class _Probe:
             sample.segments += len(segments)
             sample.merging_rows += sum(each.row_count for _, merge in merges._running for each in merge.inputs)
             sample.has_index_work |= merges.has_work
+            sample.votes += replica.raft.replica in replica.raft.membership.voters
             sample.compacted[replica.partition] = replica.compacted
         with self._directory.with_suffix(".probe").open("ab") as file:
             file.write(msgspec.json.encode(sample) + b"\n")

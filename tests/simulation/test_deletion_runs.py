@@ -35,6 +35,7 @@ from rewind_node.partition.indexes.deletion_table import DeletionTable
 from rewind_node.partition.reads import chunks
 from rewind_node.partition.reads.range_reader import RangeReader
 from rewind_node.storage.index.merge_scheduler import MergeScheduler
+from rewind_node.tools.restore.cleaning import Cleaner
 
 
 def write(at_s: float, *streams: str) -> tuple[float, str, dict[str, Any]]:
@@ -167,6 +168,7 @@ def test_the_made_plan_is_clean_and_takes_the_same_course_when_stored() -> None:
         "groups overtaken",
         "deletions refused for a group",
         "restores of compacted logs",
+        "searches of standbys for deleted data",
     )
     assert [name for name in wanted if not outcome.counts["cluster"].get(name)] == []
     assert run(from_json(made_plan().to_json())).trace_hash == outcome.trace_hash
@@ -248,6 +250,10 @@ MUTATIONS = {
             + return microseconds(gone_before((yield from wait(self._runtime.send(request))))) + 10_000_000
             """,
         ),
+    ),
+    "a standby does not defragment": (
+        NOT_GONE,
+        Change(Cleaner._defragment, "- run.switch(layout.NODE, [])\n+ pass"),
     ),
     "gone by compaction": (NOT_GONE, next(each.changes[0] for each in PLANTS if each.name == "gone by compaction")),
 }

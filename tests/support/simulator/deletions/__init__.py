@@ -11,6 +11,6 @@ which `histories.checker` leaves out, because its rules assume that events stay 
 | `consumers` | subscriptions, readers of the whole context, and members of consumer groups |
 | `commits` | the commit indexes between which a call took place |
 | `call_checks`, `consumer_checks` | the comparison of their records with the uncompacted log |
-| `chain_checks` | the search of backups for deleted data |
+| `chain_checks` | the search of backups and standbys for deleted data |
 | `tags` | runs that add tags, queries and conditions |
 """

@@ -102,6 +102,11 @@ def check_restore(
         else:
             yield Finding(NOT_RESTORABLE, f"the recovery point {until_us} cannot be restored: {error}")
         return
+    yield from check_store(world, store, until_us, committed)
+
+
+def check_store(world: World, store: Store, until_us: int, committed: Logs) -> Iterator[Finding]:
+    """Compare a store that is restored to a time with the committed logs."""
     for partition, log in committed.items():
         wanted, found = log_until(log, until_us), read_log(world, store, partition)
         if (common := common_length(wanted, found)) < max(len(wanted), len(found)):

@@ -17,7 +17,7 @@ from rewind_cluster.control_records import NodeState
 from rewind_cluster.raft.elections import Role
 from simulator.clocks import EPOCH_US
 from simulator.deletions import plans as deletions
-from simulator.deletions.chain_checks import check_chains
+from simulator.deletions.chain_checks import check_chains, check_standby
 from simulator.disasters import backup_checks
 from simulator.disasters.backups import Backups
 from simulator.disasters.fork_checks import ForkChecks
@@ -210,6 +210,7 @@ class Generation:
         yield from backup_checks.check_backups(backups, history, committed)
         if not is_rolled_back:  # After a rollback, chains may belong to either history.
             yield from check_chains(world, cluster_map, backups.repository.files, committed)
+            yield from check_standby(world, cluster_map, backups.reports, committed)
         if self._split:  # The old backup restores to the parents' logs, which the first generation has checked.
             yield from self._split.check()
         elif origin:

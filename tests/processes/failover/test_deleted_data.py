@@ -172,7 +172,7 @@ def test_erased_fields_leave_all_files_backups_and_copies_and_the_other_values_s
         store.erase_fields("order", [1], ["name", "lines.note", "$metadata.ip", "$tags.email"])
         expected = contents(store)
         assert run(cluster, "deletions", "--wait").code == run(cluster, "backup", "run", repository).code == 0
-    (undone,) = restore("earlier", "--until", earlier)[0]["undone_deletions"]
+    (undone,) = restore("earlier", "--until", earlier, "--undo-protections")[0]["undone_deletions"]
     assert run(cluster, "backup", "run", repository, "--full", "--keep", "0s").code == 0
     assert run(cluster, "export", "--parquet", copy).code == 0
 

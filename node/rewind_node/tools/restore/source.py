@@ -7,7 +7,7 @@ incremental file names its parent. A source is one such file and its ancestors, 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, Future
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from rewind_cluster.backups.chains import Chain
 from rewind_cluster.backups.errors import DamagedFileError
@@ -19,7 +19,7 @@ from rewind_cluster.backups.repository import Repository
 from rewind_cluster.deletion.records import Deletion, unpack_deletion
 from rewind_cluster.entry import Entry
 from rewind_cluster.names import CONTROL
-from rewind_cluster.records import RecordKind, iterate_body
+from rewind_cluster.records import RecordBatch, RecordKind, iterate_body, unpack_run
 
 FILES_AHEAD = 8  # Files are opened in parallel, because a chain has thousands and S3 takes long for each.
 RANGES_AHEAD = 3  # This many ranges of up to 8 MiB are fetched while entries are applied.
@@ -102,18 +102,30 @@ class Source:
 
     def deletions(self, after: int) -> Iterator[tuple[Entry, Deletion]]:
         """Yield the deletions and erasures in streams that are stamped after a timestamp, each with its entry."""
+        for entry, payload in self._later_records(after, RecordKind.DELETION, lambda block: block.deletions > 0):
+            yield entry, unpack_deletion(payload)
+
+    def appends(self, after: int) -> Iterator[tuple[Entry, RecordBatch]]:
+        """Yield the appends that are stamped after a timestamp, each with its entry. This reads the whole later log."""
+        for entry, payload in self._later_records(after, RecordKind.RUN, lambda block: block.partition != CONTROL):
+            yield entry, unpack_run(payload)
+
+    def _later_records(
+        self, after: int, kind: RecordKind, may_have_any: Callable[[Block], bool]
+    ) -> Iterator[tuple[Entry, Sequence[Any]]]:
+        """Yield the payloads of one kind in the entries with events after a timestamp, newest file first."""
         for file in self._files_backwards():
             if isinstance(file, DamagedFileError):
                 raise file
             if all(end.timestamp <= after for end in file.table.ends):
                 break
-            for _, entries in file.read_blocks(block for block in file.table.blocks if block.deletions):
+            for _, entries in file.read_blocks(filter(may_have_any, file.table.blocks)):
                 yield from (
-                    (entry, unpack_deletion(record.payload))
+                    (entry, record.payload)
                     for entry in entries
                     if entry.timestamp > after and entry.event_count
                     for record in iterate_body(entry.body)
-                    if record.kind == RecordKind.DELETION
+                    if record.kind == kind
                 )
 
     def _files_backwards(self) -> Iterator[BackupFile | DamagedFileError]:

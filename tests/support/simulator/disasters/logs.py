@@ -77,7 +77,7 @@ def repository_of(files: Mapping[str, bytes]) -> MemoryRepository:
 def restored_store(files: Mapping[str, bytes], cluster_id: str, until_us: int, split: int = 1) -> Store:
     """Restore a backup into an empty store. Raises as `Restorer.restore` does."""
     store = open_store(MemoryEngine())
-    options = RestoreOptions(cluster_id=cluster_id, keys=KEYS, force=True, split=split)
+    options = RestoreOptions(cluster_id=cluster_id, keys=KEYS, force=True, split=split, undo_protections=True)
     Restorer(store, repository_of(files), options).restore(until_us)
     return store
 

@@ -18,6 +18,7 @@ import click
 from rich.live import Live
 from rich.text import Text
 
+from rewind.backup.ancestors import DeletedDataKeptError
 from rewind.backup.audit import Audit
 from rewind.backup.purging import Purge
 from rewind.backup.run import Backup, RecoveryPoint
@@ -215,6 +216,9 @@ def run_repeatedly(
                     runtime, source = connection.enter_context(_connected(options, printer))
                     backup = Backup(runtime, source, repository, policy, printer)
                 drive(backup.run(full=full, resume=started_chain))
+                full = False
+            except DeletedDataKeptError as error:  # The backup itself has succeeded.
+                printer.error(str(error))
                 full = False
             except (BackupError, RewindError) as error:
                 printer.error(str(error))

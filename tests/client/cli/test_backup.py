@@ -180,13 +180,13 @@ def test_bad_input_is_refused_before_anything_is_written(backup, repository, key
     assert text in errors[-1]
 
 
-def test_a_repository_inside_a_data_directory_is_a_warning(backup, repository, tmp_path):
+def test_a_repository_inside_a_data_directory_gets_its_backup_and_fails_the_run(backup, repository, tmp_path):
     DataDirectory.open(tmp_path).close()
 
-    code, _, (warning,) = backup("run", repository)
+    code, (point,), (error,) = backup("run", repository)
 
-    assert code == 0
-    assert f"inside a node's data directory, {tmp_path}," in warning
+    assert (code, "full backup until" in point) == (1, True)
+    assert f"inside a node's data directory, {tmp_path}," in error
 
 
 def test_without_the_extra_the_error_says_what_to_install(backup, repository, monkeypatch):

@@ -22,6 +22,7 @@ from rewind_cluster.backups.repository import HiddenFile
 from rewind_cluster.bootstrap import BootstrapRecord
 from rewind_cluster.clock import COUNTER_BITS, microseconds
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
+from rewind_cluster.lineage import Ancestor, ForkPoint, Lineage
 from rewind_cluster.protocol.client_messages import BackupNoted, GetMap, LogIs, NoteBackup, ReadLog
 from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.protocol.ranges import CutRow
@@ -35,9 +36,11 @@ PAGE_FILES = 4
 class Logs:
     """A cluster's committed logs. Each partition has a leader of its own, with its own clock."""
 
-    def __init__(self, model, cluster_id):
+    def __init__(self, model, cluster_id, ancestor=None):
         self.model = model
         self.cluster_id = cluster_id
+        forks = (ForkPoint(0, NO_DIGEST, 0, 1, (0,)),) * (PARTITIONS + 1)
+        self.lineage = ancestor and Lineage((Ancestor(ancestor, 0, (0,) * len(forks)),), forks, 0, 1, (), (b"",))
         self.entries = [[] for _ in range(PARTITIONS + 1)]
         self.clocks = [0] * (PARTITIONS + 1)
         self.ahead_us = [0] * (PARTITIONS + 1)  # of the leaders' wall clocks
@@ -115,7 +118,8 @@ class Logs:
             self.reads += 1
             entries = self._read(message.partition, message.first, message.last)
             node = NodeInfo("0" * 32, "n1", "host:7070", "host:7071", "host:7072", {})
-            record = b"" if message.partition else BootstrapRecord(self.cluster_id, PARTITIONS, 1, (node,)).pack()
+            first = BootstrapRecord(self.cluster_id, PARTITIONS, 1, (node,), self.lineage)
+            record = b"" if message.partition else first.pack()
             return request.accept(LogIs(1, entries[-1].index, record), [b"".join(entry.data for entry in entries)])
         raise AssertionError(message)
 
@@ -272,8 +276,8 @@ class Model:
     def advance(self, duration_us):
         self.now_us += duration_us
 
-    def replace_cluster(self):
-        self.logs = Logs(self, "d" * 32)
+    def replace_cluster(self, *, is_restored=False):
+        self.logs = Logs(self, "d" * 32, self.logs.cluster_id if is_restored else None)
 
     def process(self, ahead_us=0, **policy):
         process = Process(self, ahead_us)

@@ -2,7 +2,8 @@
 
 The setting `spread` lists the labels that define domains, outermost first. Two nodes share a domain if they have equal
 values for its label and all earlier ones. A node without a label shares no domain of that kind, because its location is
-unknown.
+unknown. The exception is `host`: nodes that advertise one host are on one machine, whether or not they have that label.
+No label is stored for them, so neither an upgrade nor a new address starts a rebalance.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence

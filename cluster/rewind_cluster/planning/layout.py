@@ -12,6 +12,7 @@ from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.control_records import Change, NodeState, PlacementChange, SettingChange, StateChange
 from rewind_cluster.planning.failure_domains import FailureDomains
 from rewind_cluster.planning.lead_label import has_no_lead_label, leader_candidates
+from rewind_cluster.protocol.nodes import labels_with_hosts
 from rewind_cluster.raft.messages import ReplicaId
 from rewind_cluster.raft.quorum import majority
 
@@ -127,7 +128,7 @@ class Layout:
         return not is_over and not is_stuck
 
     def _domains(self) -> FailureDomains:
-        return FailureDomains(self.settings.spread, {node.id: node.labels for node in self.nodes.values()})
+        return FailureDomains(self.settings.spread, labels_with_hosts(self.nodes.values()))
 
     def apply(self, change: Change) -> None:
         """Apply a change as if it had completed."""

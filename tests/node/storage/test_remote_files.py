@@ -1,11 +1,15 @@
-"""A data directory on a remote file system: the node says so when it starts, and starts."""
+"""A data directory on a remote file system: the node warns, and creates no empty cluster there."""
 
 import os
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
 
+from rewind_cluster.protocol.nodes import NodeInfo
+from rewind_node.config.options import Bootstrap, Plan
+from rewind_node.formation.bootstrap import BOOTSTRAP_DELAY_US, Bootstrapper
 from rewind_node.storage import data_directory
 from rewind_node.storage.data_directory import DataDirectory, remote_type
 
@@ -58,6 +62,23 @@ def test_a_node_on_a_remote_file_system_warns_once_and_starts(
     assert (warning["log_level"], warning["file_system"]) == ("warning", "nfs4")
     assert warning["directory"] == str(tmp_path / "node")
     assert "disk of this machine" in warning["event"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "bootstrap", "is_refused"),
+    [("nfs4", Bootstrap.AUTO, True), ("nfs4", Bootstrap.IMMEDIATE, False), ("ext4", Bootstrap.AUTO, False)],
+)
+def test_no_empty_cluster_is_created_on_a_remote_file_system(
+    tmp_path, mounts, monkeypatch, kind, bootstrap, is_refused
+):
+    mounts.write_text(mount(tmp_path, kind))
+    monkeypatch.setattr(data_directory, "MOUNTS", mounts)
+    with closing(DataDirectory.open(tmp_path / "node")) as directory:
+        plan = Plan(("h:2",), None, 1, bootstrap, directory.remote_file_system)
+
+    blockers = Bootstrapper(NodeInfo("1", "n1", "h:1", "h:2", "h:3"), plan).policy_blockers(BOOTSTRAP_DELAY_US, None)
+
+    assert ["remote file system (nfs4)" in line for line in blockers] == [True] * is_refused
 
 
 def test_a_node_on_a_disk_of_its_own_says_nothing(

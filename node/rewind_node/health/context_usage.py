@@ -32,7 +32,7 @@ def node_usage(state: State, names: Iterable[str], user: User | None = None) -> 
     """Return this node's part of the usage of those contexts that exist, and that the user may see."""
     cluster_map = state.cluster_map
     known = cluster_map.context_numbers
-    numbers = {known[name] for name in names if name in known and _may_see(user, name)}
+    numbers = {known[name] for name in names if name in known and may_see(user, name)}
     partitions = []
     for replica in _led(state):
         sizes = replica.index.sizes
@@ -95,8 +95,7 @@ def limit_notes(state: State, user: User | None) -> list[str]:
     shares = [
         (stored * 100 // limits.max_bytes, limits)
         for number, limits in (state.map.limited_contexts.items() if state.map else ())
-        if 0 < NEARLY_FULL * limits.max_bytes < (stored := state.stored_bytes.of(number))
-        and _may_see(user, limits.name)
+        if 0 < NEARLY_FULL * limits.max_bytes < (stored := state.stored_bytes.of(number)) and may_see(user, limits.name)
     ]
     notes = [
         f"context {limits.name} stores {percent} % of its limit of {format_limit(limits.max_bytes)}: "
@@ -108,7 +107,8 @@ def limit_notes(state: State, user: User | None) -> list[str]:
     return notes
 
 
-def _may_see(user: User | None, context: str) -> bool:
+def may_see(user: User | None, context: str) -> bool:
+    """Return whether the status may name a context to a user."""
     return user is None or gives_any_permission(user.grants, context)
 
 

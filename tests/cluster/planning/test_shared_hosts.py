@@ -39,7 +39,7 @@ def control_voters(cluster, membership):
 
 @pytest.fixture
 def upgraded():
-    """A cluster that was placed without regard to its hosts."""
+    """Return a cluster that was placed without regard to its hosts."""
     cluster = PlacedCluster(*nodes_on("aaabc"), partitions=4)
     cluster.write(SettingChange("balance", "no"))
     return cluster

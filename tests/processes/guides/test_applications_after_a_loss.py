@@ -89,9 +89,9 @@ class Shop:
 
     def follow(self, name, **words):
         """Run a block of a list, with values in place of its capitalized words."""
-        script = block(name).replace("a.example:7070 --credentials ~/cluster.key", self.cluster.servers)
+        script = block(name)
         for word, value in words.items():
-            script = re.sub(rf"\b{word}\b" if word.isupper() else word, str(value), script)
+            script = re.sub(rf"\$?\b{word}\b" if word.isupper() else word, str(value), script)
         return run_script(f"export REWIND_SERVERS={self.cluster.url}\n{script}", self.folder)
 
     def start_and_check(self):
@@ -123,9 +123,7 @@ def steps_of(page, heading):
     section = (ROOT / "docs/operate" / page).read_text("utf-8").partition(f"## {heading}\n")[2].partition("\n## ")[0]
     numbers = [int(each) for each in re.findall(r"^(\d+)\. ", section, re.MULTILINE)]
     assert numbers == list(range(1, len(numbers) + 1))
-    assert re.search(
-        r"1\. ..Stop the applications.*-rebuild.*Check what the effects.*Start the app", section, re.DOTALL
-    )
+    assert re.search(r"1\. ..Stop the applications.*-rebuild.*Start the app", section, re.DOTALL)
     return re.findall(r"<!-- block: (\S+) -->", section)
 
 
@@ -148,11 +146,12 @@ def test_the_list_of_a_recovery_loses_no_reaction_and_repeats_no_charge(make_clu
         if name in ("recovery-inspect", "recovery-lost-majority"):
             for node in cluster.nodes if "majority" in name else [survivor]:
                 shop.follow(name, ID=old_id, **{"/var/lib/rewind": node.directory})
-        elif name == "recovery-access":  # This cluster has no key, and so no users.
-            cluster.serve()
+        elif name == "recovery-servers":
+            assert command("--servers", cluster.serve().servers, "confirm", "old-backup").code == 0
         elif name == "recovery-finish":
             shop.start_and_check()
-            assert "all is well" in shop.follow(name)
+            assert command("--servers", cluster.servers, "confirm", "applications", "backup").code == 0
+            assert "complete" in shop.follow(name, ID=old_id)
         elif name != "recovery-newer-backup":
             shop.follow(name, NAME="booking", SINCE=since)
 
@@ -161,7 +160,7 @@ def test_the_list_of_a_recovery_loses_no_reaction_and_repeats_no_charge(make_clu
 
 def test_the_list_of_a_restore_loses_no_reaction_and_repeats_no_charge(make_cluster, tmp_path, monkeypatch):
     cluster = make_cluster(nodes=1, partitions=2).serve()
-    shop, (node,) = Shop(cluster, tmp_path, monkeypatch), cluster.nodes
+    shop, (node,), old_id = Shop(cluster, tmp_path, monkeypatch), cluster.nodes, cluster.status()["cluster_id"]
     since, restored = shop.work_until_behind(), datetime.now(UTC).isoformat()
     shop.work_on_what_will_be_lost()
     (backups := tmp_path / "backups").mkdir()
@@ -174,11 +173,11 @@ def test_the_list_of_a_restore_loses_no_reaction_and_repeats_no_charge(make_clus
         if name == "restore-machines":  # The block needs root and an installation.
             subprocess.run([*PROGRAM, "restore", backups, "--until", restored, *cluster._flags(node)], check=True)
             cluster.serve()
-        elif name == "restore-wait":
+        elif name == "restore-finish":
             shop.start_and_check()
-            assert command(*backup).code == 0
-            assert "all is well" in shop.follow(name)
-        elif name != "restore-renew":  # This cluster has no key, and so no users.
-            shop.follow(name, NAME="booking", SINCE=since)
+            assert command(*backup).code == command("--servers", cluster.servers, "confirm", "applications").code == 0
+            assert "complete" in shop.follow(name, ID=old_id, TIME=restored)
+        elif name not in ("restore-servers", "restore-renew"):  # This cluster has no key, and so no users.
+            shop.follow(name, NAME="booking", SINCE=since, OLD=cluster.servers, ID=old_id)
 
     assert not shop.has_bug

@@ -74,7 +74,7 @@ def test_two_of_three_disks_are_gone_in_a_cluster_with_a_key(tmp_path):
         for node in cluster.nodes:
             run("recovery-lost-majority", node, ID=old_id)
         cluster.serve()
-        finished, users = run("recovery-finish", cluster=cluster), run("recovery-access", cluster=cluster)
+        finished, users = cluster.admin("status", "--wait"), cluster.admin("user", "list")
 
         assert re.search(".*".join(map(re.escape, INSPECTED.split("…"))), shown), shown
         assert "all is well" in finished

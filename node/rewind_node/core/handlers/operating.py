@@ -7,9 +7,12 @@ through partition 0's queue of map changes, and clients' appends run in between.
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from rewind_cluster.checklist import VERB as CONFIRM_VERB
+from rewind_cluster.checklist import confirmations
 from rewind_cluster.control_records import Change, NodeState, StateChange
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.planning.forecast import Forecast, remarks_on
+from rewind_cluster.planning.limits import VERB as LIMIT_VERB
 from rewind_cluster.planning.limits import changed_limits
 from rewind_cluster.planning.operations import changes_for
 from rewind_cluster.protocol.client_messages import Code, Operate, OperateDone
@@ -59,6 +62,33 @@ def limit_context(state: State, control: ControlPartition, client: Client, messa
         fail(Code.NOT_READY, "the cluster is bootstrapping")
     else:
         control.change(validate, reply)
+
+
+def confirm(state: State, control: ControlPartition, client: Client, message: Operate, fail: Fail) -> None:
+    """Record that an operator has done some steps after a restore or a recovery."""
+
+    def validate() -> Sequence[Change]:
+        changes = confirmations(message.arguments)
+        if control.map.bootstrap_record.lineage is None:
+            raise InvalidArgumentError("this cluster was neither restored nor recovered, so it has no steps to confirm")
+        if message.dry_run:
+            return ()
+        state.log.info("accepted a confirmation", steps=message.arguments["steps"], **client.identity, audit=True)
+        return changes
+
+    def reply(code: Code, text: str) -> None:
+        if code is Code.OK:
+            state.outbox.send(client, OperateDone(message.request, [], {"map_index": control.map.index}))
+        else:
+            fail(code, text)
+
+    if control.map.first_changes():
+        fail(Code.NOT_READY, "the cluster is bootstrapping")
+    else:
+        control.change(validate, reply)
+
+
+OTHER_OPERATIONS = {LIMIT_VERB: limit_context, CONFIRM_VERB: confirm}  # These move no replica.
 
 
 def _check_leaving_nodes(state: State, changes: Sequence[Change]) -> None:

@@ -21,8 +21,8 @@ from rewind_node.tools.restore.restorer import Restorer
 from simulator.disasters.backup_checks import chains_of, check_store, newest_point_us
 from simulator.disasters.backups import Report
 from simulator.disasters.logs import KEYS, Logs, log_until, open_store, repository_of, restored_store
-from simulator.randomness import source
 from simulator.findings import Finding
+from simulator.randomness import source
 from simulator.world import World
 
 YEAR_US = 365 * 86_400_000_000  # A standby's clock moves this far between recovery points, beyond any `defrag-every`.

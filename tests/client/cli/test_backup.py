@@ -189,6 +189,16 @@ def test_a_repository_inside_a_data_directory_gets_its_backup_and_fails_the_run(
     assert f"inside a node's data directory, {tmp_path}," in error
 
 
+def test_the_files_follow_the_umask_so_that_another_user_can_restore_them(backup, repository):
+    before = os.umask(0o022)
+    try:
+        assert backup("run", repository)[0] == 0
+    finally:
+        os.umask(before)
+
+    assert {path.stat().st_mode & 0o044 for path in repository.rglob("*")} == {0o044}
+
+
 def test_without_the_extra_the_error_says_what_to_install(backup, repository, monkeypatch):
     monkeypatch.setattr(extras, "find_spec", lambda _: None)
 

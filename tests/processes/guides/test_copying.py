@@ -132,7 +132,7 @@ def test_a_deleted_context_comes_back(live, shop, tmp_path):
     list(reader := shop.read_all())
     shop.delete_context("shop")
 
-    with restored(back_up(live), tmp_path, f"--no-retention --until {until}") as trial:
+    with restored(back_up(live), tmp_path, f"--no-retention --undo-protections --until {until}") as trial:
         undelete(trial, live, tmp_path)
 
     with connect(live, credentials=user) as back:

@@ -207,9 +207,10 @@ class Generation:
         yield from backup_checks.check_last_run(backups, is_rolled_back=is_rolled_back)
         cluster_map = await_map(world)
         committed = committed_logs(world)
-        yield from backup_checks.check_backups(backups, history, committed)
+        yield from (of_backups := list(backup_checks.check_backups(backups, history, committed)))
         if not is_rolled_back:  # After a rollback, chains may belong to either history.
             yield from check_chains(world, cluster_map, backups.repository.files, committed)
+        if not is_rolled_back and not of_backups:  # A standby would stop at the same recovery point.
             yield from check_standby(world, cluster_map, backups.reports, committed)
         if self._split:  # The old backup restores to the parents' logs, which the first generation has checked.
             yield from self._split.check()

@@ -161,7 +161,7 @@ def test_a_context_that_an_application_has_created_again_is_not_mixed_with_the_o
         (tmp_path / "later.jsonl").write_text(live.admin("--context", "shop", "export"), "utf-8")
         live.admin("context", "delete", "shop", "--yes")
         undelete(trial, live, tmp_path)
-        live.admin("--context", "shop", "import", tmp_path / "later.jsonl")
+        live.admin("--context", "shop", "import", tmp_path / "later.jsonl", "--to-groups")
 
     with connect(live) as back:
         assert [each.stream for each in back.read_all(after=back.mark("billed"))] == ["order-3"]
@@ -195,7 +195,8 @@ def test_an_import_that_repeats_a_deletion_goes_on_once_its_user_may_delete(live
     shop.append("cart-1", EVENT)
     first = live.admin("--context", "shop", "export", "cart-1")
     shop.delete_stream("cart-1", force=True)
-    (tmp_path / "lines").write_bytes(first.encode() + deleting_line(next(shop.read("cart-1", after=None)), 1))
+    line = json.loads(deleting_line(next(shop.read("cart-1", after=None)), 1, 0, is_continuation=False))
+    (tmp_path / "lines").write_text(first + json.dumps(line | {"earlier_ids": None}) + "\n", "utf-8")
     copy = shop.with_context(shop.create_context("copy3").name)
     user = live.user("mover", "--append", "copy3", "--read", "copy3")
     words = "--credentials", user, "--timeout", WAIT_MAX_S, "--context", "copy3", "import", tmp_path / "lines"

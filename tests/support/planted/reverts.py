@@ -571,8 +571,8 @@ SHOWN_BY_TEST = {
         "test_a_newer_disk_is_kept_although_its_end_lies_in_the_gap_of_an_older_leader",
     ),
     "gap hides a term's first records": (
-        "simulation/test_reverted_disks.py",
-        "test_a_newer_disk_is_kept_if_the_second_history_has_compacted_all_of_the_same_term",
+        "node/partition/deletion/test_merged_gaps.py",
+        "test_the_first_records_of_a_term_keep_their_digest",
     ),
     "comparison steps over a term's first records": (
         DIVERGED,

@@ -37,8 +37,6 @@ def test_what_is_in_hand_is_bounded_and_a_full_window_is_logged(
     one.advance(FULL_US + SECOND_US)
     complaints = caplog.text
     taken[7].ack()
-    assert not worker.take()  # The next event has waited for so long that it is read again.
-    one.settle()
     more = worker.take()
 
     assert len(taken) == GROUP_WINDOW

@@ -13,7 +13,7 @@ from sqlite3 import Connection
 from uuid import uuid4
 
 import rewind
-from rewind.app import Codec, Commands, Erased, Projection, Reactor, Timer, Timers, Tombstone, sqlite
+from rewind.app import Codec, Commands, Erased, Projection, Reactor, Timer, Timers, Tombstone, Workers, sqlite
 
 # The domain.
 
@@ -156,7 +156,7 @@ def main(arguments: list[str] | None = None) -> None:
             with database() as tx:
                 print(*tx.execute("SELECT buyer, status FROM orders WHERE id = ?", (order,)).fetchone())
 
-        with timers, view, reactor, store.subscribe_stream(STOCK, after=rewind.NOW) as answers:
+        with Workers(timers, view, reactor), store.subscribe_stream(STOCK, after=rewind.NOW) as answers:
             placed = orders.start(order, place("Ada"), id="request-1")
             print_row(placed.token)
             cause = f"{order}:{placed.version}"

@@ -122,7 +122,7 @@ async def pay(
     """Record a payment. A retry gets the original response."""
     orders: AsyncCommands[Order, OrderEvent] = request.state.orders
     outcome = await orders.execute(PREFIX + order, lambda _: [payment], id=idempotency_key, timeout=TIMEOUT_S)
-    if outcome.events != (payment,):
+    if outcome.is_repeated and outcome.events != (payment,):
         raise HTTPException(409, "this Idempotency-Key was used for another payment")
     return {"version": outcome.version, "token": outcome.token}
 

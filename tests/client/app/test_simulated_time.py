@@ -313,3 +313,28 @@ def test_a_reactor_that_was_started_has_the_simulated_time_too(store):
         settle(reactor, timers, now=at + DAY)
 
     assert [each.at for each in timers.pending()] == [at + 5 * DAY] * 2
+
+
+def test_a_test_can_begin_at_a_past_date(store):
+    commands, began, seen = commands_on(store), datetime(2024, 2, 10, tzinfo=UTC), []
+    workers = (
+        Timers(commands, {"t": lambda *_: [Rang("t", commands.now()), Timer.after("t", 19 * day)]}, prefix="s"),
+        Effects(store, "e", CODEC, lambda _, event, __: seen.append(event.time), after=None),
+    )
+    day = timedelta(days=1)
+    settle(*workers, now=began)
+    commands.start("s", [Added(1), Timer.after("t", 19 * day)])
+
+    settle(*workers)
+    assert (commands.now(), seen) == (began, [began])
+    settle(*workers, now=began + 21 * day)
+
+    assert commands.load("s").state == [Added(1), Rang("t", leap_day := datetime(2024, 2, 29, tzinfo=UTC))]
+    assert (commands.now(), seen) == (began + 21 * day, [began, leap_day])
+
+
+def test_a_time_that_was_taken_a_moment_ago_leaves_the_clock_running(store):
+    commands = commands_on(store)
+    settle(Timers(commands, {}, prefix="s"), now=(before := datetime.now(UTC) - timedelta(seconds=1)))
+
+    assert commands.now() > before

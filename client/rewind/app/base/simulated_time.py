@@ -2,13 +2,15 @@
 
 from contextvars import ContextVar
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from weakref import WeakKeyDictionary
 
 from rewind.app.base.runtimes import Runtime
 from rewind.events import Event
 from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.util.formatting import EPOCH, MICROSECOND
+
+PAST_MIN = timedelta(minutes=1)  # A later time was meant as the present, and taken a moment before.
 
 
 @dataclass(eq=False)
@@ -20,12 +22,14 @@ class SimulatedClock:
     # Only `present` goes on from the time that earlier calls have reached: a test whose timers are computed from
     # `event.time` may run one scenario after another on a store, each up to the same `now`.
     reached: datetime | None = None
+    is_past: bool = False  # The test has begun at a past date, so the real time does not count.
 
     def start(self, start: datetime, end: datetime, *, is_real: bool) -> None:
         """Begin a call of `settle`."""
-        self.now, self.is_real = start, is_real
-        if self.reached and self.reached > end:  # Time does not go back, so another scenario begins.
-            self.reached = None
+        if not self.reached or self.reached > end:  # Time does not go back, so another scenario begins.
+            self.is_past = end < start - PAST_MIN
+            self.reached = end if self.is_past else None
+        self.now, self.is_real = (self.reached, False) if self.is_past else (start, is_real)
 
     def advance(self, time: datetime) -> None:
         """Jump to a time, unless the clock has already passed that time."""
@@ -52,11 +56,16 @@ def _existing_clock(runtime: Runtime) -> SimulatedClock | None:
     return clocks.get(runtime.origin) if clocks else None
 
 
+def past_date(runtime: Runtime) -> datetime | None:
+    """Return the simulated present of a test that has begun at a past date."""
+    return clock.reached if (clock := _existing_clock(runtime)) and clock.is_past else None
+
+
 def present(runtime: Runtime) -> datetime:
     """Return the time from which a store's durations count."""
     if not (clock := _existing_clock(runtime)):
         return datetime.now(UTC)
-    now = clock.now or datetime.now(UTC)
+    now = clock.now or past_date(runtime) or datetime.now(UTC)
     return max(now, clock.reached or now)
 
 

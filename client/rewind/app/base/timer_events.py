@@ -2,6 +2,7 @@
 
 A timer's source is the first event that lists it. An event that is written to outlast that one repeats the source in
 its metadata: under `$sources` the identities, and after a renewal under `$metadata` what the timers' events inherit.
+`$once` lists the inherited keys that the timers do not pass on to further timers.
 """
 
 from collections.abc import Mapping, Sequence
@@ -25,6 +26,7 @@ DELAY_MAX = timedelta(days=365_250)  # It keeps a timer within the years 1 to 99
 
 SOURCES_KEY = "$sources"
 METADATA_KEY = "$metadata"
+ONCE_KEY = "$once"
 
 _decode = msgspec.json.Decoder(dict[str, datetime]).decode
 
@@ -112,6 +114,8 @@ def sources_in(
 ) -> dict[str, TimerSource]:
     """Return the source of each timer of an event: that event, unless its `stored` metadata names another."""
     identities, metadata = (_dict_or(stored.get(key), {}) for key in (SOURCES_KEY, METADATA_KEY))
+    if isinstance(once := stored.get(ONCE_KEY), list):
+        inherited = inherited | {ONCE_KEY: once}
     # The ID is not enough, because a command's ID can be used again after a deletion.
     return {
         name: TimerSource(

@@ -6,12 +6,12 @@ each pause, and a worker is back at full speed within a few round trips once the
 """
 
 import math
-import threading
 
 from rewind.arguments import RETRY_AFTER_MAX_S
 from rewind.errors import InvalidArgument
 from rewind.formats.retry_after import retry_after_s
 from rewind_cluster.names import shown
+from rewind_cluster.util.interruptible import reentrant_lock
 
 PAUSE_MIN_S = 0.1  # `Retry-After: 0`, or a date in the past, must not cause a busy loop.
 UNREADABLE_PAUSE_S = 1.0  # A service whose header is malformed has refused the call all the same.
@@ -55,7 +55,7 @@ class Throttle:
     def __init__(self) -> None:
         self.resume_s = -math.inf  # the end of the last pause
         self.refused_s = math.inf  # the first refusal since the last accepted call
-        self._lock = threading.RLock()
+        self._lock = reentrant_lock()
         self._is_paused = False
         self._quota: int | None = None  # the calls that were accepted between the last two pauses
         self._begun = self._accepted = 0  # since the last pause

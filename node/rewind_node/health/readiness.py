@@ -27,7 +27,6 @@ from rewind_node.access.overview import handshake_failure_lines
 from rewind_node.health.reverts import revert_reasons
 from rewind_node.health.work import display_names
 from rewind_node.network.peers import REPORT_AGE_MAX_US
-from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.replica import Replica
 from rewind_node.state import State
 from rewind_node.state.in_sync import FRESH_US
@@ -132,7 +131,7 @@ def _replica_reasons(state: State) -> list[str]:
     if unconfirmed and (unconnected := _unconnected(state)):
         lines.append(f"no connection to {unconnected}: check that they are running, and that no firewall blocks them")
     lines += [f"partition {partition} has no leader that this node knows of" for partition in leaderless]
-    rebuilding = _rebuilding_voters(state)
+    rebuilding = {number: each for number, each in state.replicas.items() if each.is_rebuilding and _is_voter(each)}
     if behind := [each for each in unconfirmed if each not in leaderless and each not in rebuilding]:
         lines.append(f"catching up in {partition_list(behind)}")
     if rebuilding:
@@ -140,13 +139,6 @@ def _replica_reasons(state: State) -> list[str]:
         percent = 100 * applied // max(1, sum(each.raft.log.last_index for each in rebuilding.values()))
         lines.append(f"votes in {partition_list(sorted(rebuilding))}, but is still building indexes: {percent} %")
     return lines + _takeover_reasons(state)
-
-
-def _rebuilding_voters(state: State) -> dict[int, Replica]:
-    replicas = state.replicas.items()
-    return {
-        n: each for n, each in replicas if isinstance(each, DataPartition) and each.is_rebuilding and _is_voter(each)
-    }
 
 
 def _assigned(state: State) -> list[int]:

@@ -4,10 +4,12 @@ A repaired replica rebuilds, and so does one that replaces the replica of a node
 the next failure as soon as the log has arrived, so such a node receives all its logs before it applies any.
 
 A rebuilding replica serves no reads, and its node is not ready. If it is elected, it applies at full speed, and
-transfers leadership if it has much left. A row in the store lets a restart continue the rebuild.
+transfers leadership unless it is done at once. A row in the store lets a restart continue the rebuild.
 """
 
-from rewind_node.partition.data_partition import DataPartition
+from typing import NamedTuple
+
+from rewind_node.partition.data_partition import CURRENT_WITHIN_US, DataPartition
 from rewind_node.partition.replica import APPLY_BYTES_MAX
 from rewind_node.state import State
 from rewind_node.storage.base.layout import NODE
@@ -26,6 +28,11 @@ def mark_rebuild(store: Store, partition: int) -> None:
     store.put_node_value(_key(partition), b"")
 
 
+def clear_mark(store: Store, partition: int) -> None:
+    """Record that a partition's replica does not rebuild."""
+    store.engine.delete(NODE, [_key(partition).encode()])
+
+
 def is_marked(store: Store, partition: int) -> bool:
     """Return whether a replica's rebuild is unfinished, or raise `DamagedError`."""
     return store.node_value(_key(partition)) is not None
@@ -40,28 +47,36 @@ def replaces_dead_node(state: State, partition: int) -> bool:
     return any(state.cluster_map.successor(node) == state.me.id and not state.peers.is_up(node) for node in nodes)
 
 
+class _Target(NamedTuple):
+    """The entry that a rebuild must apply, as of a time. `is_rest`: only entries that came meanwhile are left."""
+
+    index: int
+    set_us: int
+    is_rest: bool = False
+
+
 class Rebuilds:
     """A node's rebuilding replicas, of which one at a time applies entries. The throttle calls `work`."""
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._last_indexes: dict[DataPartition, int] = {}  # A rebuild ends when it has applied this entry.
+        self._targets: dict[DataPartition, _Target] = {}
 
     def add(self, replica: DataPartition) -> None:
         """Begin or continue the rebuild of a replica that was just loaded."""
         replica.is_rebuilding, replica.apply_bytes_max = True, 0
-        self._last_indexes[replica] = replica.raft.log.last_index
+        self._targets[replica] = _Target(replica.raft.log.last_index, self._state.now_us)
 
     @property
     def is_active(self) -> bool:
         """Whether a rebuild is unfinished, even if it waits for entries."""
-        return bool(self._last_indexes)
+        return bool(self._targets)
 
     @property
     def is_due(self) -> bool:
         """Whether a slice could be done now."""
-        is_behind = any(replica.applied < replica.raft.commit for replica in self._last_indexes)
-        return is_behind and not any(map(self._is_receiving, self._last_indexes))
+        is_behind = any(replica.applied < replica.raft.commit for replica in self._targets)
+        return is_behind and not any(map(self._is_receiving, self._targets))
 
     def _is_receiving(self, replica: DataPartition) -> bool:
         queue = self._state.append_queues.get(replica.partition)
@@ -73,15 +88,16 @@ class Rebuilds:
         `is_free`: no client would notice a long turn, so checkpoints may be larger, which saves merges.
         """
         state, is_applying = self._state, False
-        wait = wait or any(map(self._is_receiving, self._last_indexes))
-        for replica in list(self._last_indexes):
+        wait = wait or any(map(self._is_receiving, self._targets))
+        for replica in list(self._targets):
             if state.replicas.get(replica.partition) is not replica:
-                del self._last_indexes[replica]
+                del self._targets[replica]
                 continue
             if self._is_finished(replica):
                 self._finish(replica)
                 continue
-            if replica.raft.led_term:  # It must not keep its partition waiting.
+            # An elected replica must not keep its partition waiting, and the rest must not grow for ever.
+            if replica.raft.led_term or self._targets[replica].is_rest:
                 replica.apply_bytes_max = APPLY_BYTES_MAX
             else:
                 replica.apply_bytes_max = 0 if wait or is_applying else SLICE_BYTES
@@ -92,16 +108,20 @@ class Rebuilds:
         return is_applying
 
     def _is_finished(self, replica: DataPartition) -> bool:
-        last_index = replica.raft.log.last_index
-        # A learner's log still grows, and a new leader may have truncated a voter's.
-        if replica.partition in self._state.append_queues or last_index < self._last_indexes[replica]:
-            self._last_indexes[replica] = last_index
-        return replica.applied >= max(1, self._last_indexes[replica])
+        """Return whether a replica is up to date. If it has only reached an old target, set the next."""
+        raft, target, now_us = replica.raft, self._targets[replica], self._state.now_us
+        if replica.partition in self._state.append_queues:  # A learner's log is still arriving.
+            self._targets[replica] = _Target(raft.log.last_index, now_us)
+            return False
+        if replica.applied < max(1, min(target.index, raft.log.last_index)):  # A new leader may have truncated the log.
+            return False
+        self._targets[replica] = _Target(raft.commit, now_us, is_rest=True)
+        return replica.applied >= raft.commit or now_us - target.set_us < CURRENT_WITHIN_US
 
     def _finish(self, replica: DataPartition) -> None:
-        del self._last_indexes[replica]
+        del self._targets[replica]
         replica.is_rebuilding, replica.apply_bytes_max = False, APPLY_BYTES_MAX
         replica.index.share_checkpoint_rows(len(self._state.cluster_map.partitions))
-        replica.store.engine.delete(NODE, [_key(replica.partition).encode()])
+        clear_mark(replica.store, replica.partition)
         self._state.touch(replica)
         self._state.log.info("a replica has built its indexes, and serves reads", partition=replica.partition)

@@ -50,7 +50,7 @@ def replaces_dead_node(state: State, partition: int) -> bool:
 class _Target(NamedTuple):
     """The entry that a rebuild must apply, as of a time. `is_rest`: only entries that came meanwhile are left."""
 
-    index: int
+    last_index: int
     set_us: int
     is_rest: bool = False
 
@@ -113,7 +113,7 @@ class Rebuilds:
         if replica.partition in self._state.append_queues:  # A learner's log is still arriving.
             self._targets[replica] = _Target(raft.log.last_index, now_us)
             return False
-        if replica.applied < max(1, min(target.index, raft.log.last_index)):  # A new leader may have truncated the log.
+        if replica.applied < max(1, min(target.last_index, raft.log.last_index)):  # A new leader may have truncated the log.
             return False
         self._targets[replica] = _Target(raft.commit, now_us, is_rest=True)
         return replica.applied >= raft.commit or now_us - target.set_us < CURRENT_WITHIN_US

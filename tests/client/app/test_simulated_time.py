@@ -333,6 +333,18 @@ def test_a_test_can_begin_at_a_past_date(store):
     assert (commands.now(), seen) == (began + 21 * day, [began, leap_day])
 
 
+def test_a_past_time_that_only_holds_a_timer_back_does_not_last(store):
+    commands, at = commands_on(store), datetime(2025, 1, 1, tzinfo=UTC)
+    timers = Timers(commands, {"t": ring}, prefix="s")
+    commands.start("s", [Timer("t", at)])
+
+    settle(timers, now=at - timedelta(seconds=1))
+    assert (commands.load("s").state, timers.lag()) == ([], timedelta(0))
+    settle(timers)
+
+    assert commands.load("s").state == [Rang("t", at)]
+
+
 def test_a_time_that_was_taken_a_moment_ago_leaves_the_clock_running(store):
     commands = commands_on(store)
     settle(Timers(commands, {}, prefix="s"), now=(before := datetime.now(UTC) - timedelta(seconds=1)))

@@ -143,6 +143,46 @@ def test_run_ends_at_a_stop_and_raises_the_error_that_ends_one_worker(store):
     assert not any(each.is_running for each in workers)
 
 
+def test_ctrl_c_does_not_wait_for_a_call_that_is_stuck(store, monkeypatch):
+    append(store, "s", 1)
+    is_called, may_end = threading.Event(), threading.Event()
+    effects = Effects(store, "e", CODEC, lambda *_: (is_called.set(), may_end.wait()), after=None)
+
+    async def interrupted(_):
+        until(is_called.is_set)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Workers, "_wait_for_end", interrupted)
+    monkeypatch.setattr("rewind.app.workers.GRACE_US", 1)
+    with pytest.raises(KeyboardInterrupt):
+        Workers(effects).run()
+
+    may_end.set()
+    until(lambda: not effects.is_running)
+
+
+def test_a_cancellation_does_not_wait_for_calls_that_are_stuck(store, url, monkeypatch):
+    append(store, "s", 1)
+    monkeypatch.setattr("rewind.app.base.background.GRACE_US", 1)
+
+    async def run():
+        async with rewind.connect_async(url) as own:
+            called = asyncio.Barrier(3)
+
+            async def stuck(*_):
+                await called.wait()
+                await asyncio.Event().wait()
+
+            workers = AsyncWorkers(*(AsyncEffects(own, name, CODEC, stuck, after=None) for name in "ab"))
+            task = asyncio.create_task(workers.run())
+            await called.wait()
+            task.cancel()
+            await asyncio.wait([task])
+            assert (task.cancelled(), any(each.is_running for each in workers)) == (True, False)
+
+    asyncio.run(run())
+
+
 def test_workers_of_asyncio_run_until_a_stop_or_a_cancellation(url):
     async def run():
         async with rewind.connect_async(url) as store:

@@ -17,7 +17,7 @@ async def age_of(runtime: Runtime, time: datetime, partition: int, timeout_s: fl
 
 async def age_of_next_event(runtime: Runtime, after: After, timeout_s: float, **selection: Any) -> timedelta:
     """Return the age of the first selected event after a checkpoint, or zero if there is none."""
-    selection |= {"ordered": True, "skip_expired": False}
+    selection["ordered"] = True
     reader = runtime.store.read_all(after=after, limit=1, timeout=timeout_s, **selection)
     if not (first := await runtime.take(reader, 1)):
         return timedelta(0)

@@ -23,13 +23,19 @@ class SimulatedClock:
     # `event.time` may run one scenario after another on a store, each up to the same `now`.
     reached: datetime | None = None
     is_past: bool = False  # The test has begun at a past date, so the real time does not count.
+    was_empty: bool = False  # It did so without events, and so stays in the past also in a call without `now`.
 
-    def start(self, start: datetime, end: datetime, *, is_real: bool) -> None:
+    def start(self, start: datetime, end: datetime, *, is_real: bool, is_empty: bool) -> None:
         """Begin a call of `settle`."""
         if not self.reached or self.reached > end:  # Time does not go back, so another scenario begins.
-            self.is_past = end < start - PAST_MIN
+            self.is_past, self.was_empty = end < start - PAST_MIN, is_empty
             self.reached = end if self.is_past else None
         self.now, self.is_real = (self.reached, False) if self.is_past else (start, is_real)
+
+    def leave_past(self) -> None:
+        """Return to the present, if a past time has only limited which timers fire."""
+        if self.is_past and not self.was_empty:
+            self.is_past, self.reached = False, None
 
     def advance(self, time: datetime) -> None:
         """Jump to a time, unless the clock has already passed that time."""

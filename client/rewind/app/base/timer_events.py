@@ -1,7 +1,7 @@
 """Timers as they are decided and stored. A `$timers` event lists all pending timers of its stream; the last counts.
 
 A timer's source is the first event that lists it. An event that is written to outlast that one repeats the source in
-its metadata: under `$sources` the identities, and after a renewal under `$metadata` what the timers' events inherit.
+its metadata: under `$sources` the identities, and under `$metadata` what the timers' events inherit.
 `$once` lists the inherited keys that the timers do not pass on to further timers.
 """
 

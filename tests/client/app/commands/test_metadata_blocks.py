@@ -6,7 +6,7 @@ from contextvars import copy_context
 from datetime import timedelta
 
 import pytest
-from app_examples.domain import CODEC, Added, Rang, add, commands_on, evolve
+from app_examples.domain import CODEC, Added, Rang, add, commands_on, evolve, ring
 
 import rewind
 from rewind import Match
@@ -16,7 +16,7 @@ MONTH = timedelta(days=30)
 
 
 def stored(store, stream, kind="Added"):
-    return [event.metadata for event in store.read(stream) if event.type == kind]
+    return [event.metadata for event in store.read(stream, after=None) if event.type == kind]
 
 
 def test_every_kind_of_command_gets_it_and_inner_values_win(store):
@@ -104,3 +104,22 @@ def test_a_repeating_timer_passes_on_only_the_commands_own_metadata(store, cache
     settle(Timers(commands if cache_bytes else options(), {"t": monthly}, prefix="s"), now=commands.now() + 3 * MONTH)
 
     assert stored(store, "s", "Rang") == [{"correlation_id": "c", "tenant": "t"}, {"tenant": "t"}, {"tenant": "t"}]
+
+
+def test_a_timer_keeps_its_metadata_when_another_request_keeps_it_for_a_truncation(store):
+    commands = commands_on(store, partial=True)
+    commands.start("s", [Timer.after("t", MONTH)], metadata={"correlation_id": "first"})
+    kept = commands.execute("s", lambda _: [Timer.keep()], metadata={"correlation_id": "second"})
+    store.truncate_stream("s", kept.first_version)
+
+    settle(Timers(commands_on(store, partial=True), {"t": ring}, prefix="s"), now=commands.now() + MONTH)
+
+    assert stored(store, "s", "Rang") == [{"correlation_id": "first"}]
+
+
+def test_a_block_that_ends_in_another_context_names_the_way_out():
+    block = metadata(user="u")
+    copy_context().run(block.__enter__)
+
+    with pytest.raises(rewind.InvalidArgument, match="open it in an asynchronous function"):
+        copy_context().run(block.__exit__, None, None, None)

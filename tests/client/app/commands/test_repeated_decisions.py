@@ -2,13 +2,14 @@
 
 import asyncio
 from contextlib import nullcontext
+from dataclasses import dataclass
 
 import pytest
 from app_examples.domain import CODEC, Added, RefusedError, append, commands_on, evolve
 
 import rewind
 from rewind import InvalidArgument, Match
-from rewind.app import AsyncCommands
+from rewind.app import AsyncCommands, Codec, Commands
 
 CALLS = {
     "one": lambda commands, decide: commands.execute("{k}s", decide),
@@ -76,3 +77,15 @@ def test_an_item_that_an_outdated_refusal_has_taken_is_not_dropped(store, kind, 
         commands_on(store).execute("{k}s", losing_a_race(store, lambda state: [line(state, n) for n in lines]))
 
     assert numbers(store) == stored
+
+
+@dataclass
+class Ordered:
+    lines: list[int]
+
+
+def test_an_iterator_within_one_event_is_refused_too(store):
+    lines, commands = iter([1, 2]), Commands(store, Codec(Added | Ordered), list, evolve)
+
+    with pytest.raises(InvalidArgument, match="give it a list"):
+        commands.execute("{k}s", losing_a_race(store, lambda _: [Ordered(list(lines))]))

@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from unittest.mock import Mock
 from uuid import UUID
 
+import msgpack
 import pytest
 from app_examples.domain import CODEC, Added, Rang, append, commands_on, ring
 
@@ -64,6 +65,32 @@ def test_a_chain_of_timers_and_reactions_has_the_same_keys_after_a_restore(store
 
     assert sorted(first) == sorted(again)
     assert len(set(first)) == 8
+
+
+def test_events_of_one_type_keep_their_keys_if_the_decision_has_gained_or_lost_others(store, restore):
+    def paying(*numbers):
+        return lambda *_: [Rang(str(number), datetime.now(UTC)) for number in numbers]
+
+    def keys_by_name(store, handler):
+        keys_of(store, handler)
+        return {CODEC.decode(each).name: provenance.provenance_of(each) for each in store.read_all(types=["Rang"])}
+
+    commands_on(store).execute("plan", lambda _: [Timer("t", AT)])
+    backup = list(store.read_all())
+
+    first, again = keys_by_name(store, paying(2, 3)), keys_by_name(restore(backup), paying(1, 2, 3))
+
+    assert (again.pop("1") not in first.values(), again) == (True, first)
+
+
+def test_an_event_whose_writer_has_copied_all_metadata_has_its_own_key(store):
+    commands_on(store).execute("plan", lambda _: [Timer("t", AT)])
+    keys_of(store)
+    [rang] = store.read_all(types=["Rang"])
+
+    store.append("plan", NewEvent(rang.type, rang.data, metadata=msgpack.unpackb(rang.packed_metadata)))
+
+    assert len({provenance.identity_of(each) for each in store.read_all(types=["Rang"])}) == 2
 
 
 def test_a_reaction_that_is_written_again_keeps_its_key(store):

@@ -15,14 +15,13 @@ Spare time is left unused if the operator has lowered the share, or if using it 
 the slices are long, as on a slow disk, or because they fill a disk or a link that requests need too.
 """
 
-from rewind_cluster.settings import Settings
+from rewind_cluster.settings import DEFAULT_SHARE
 from rewind_node.base.metrics import Histogram
 
 BUSY_US = 500_000  # clients count as active this long, because a follower may learn of appends only with each heartbeat
 QUIET_US = 10_000_000  # after this long without client work, a long turn is unlikely to delay anyone
 COST_US_MAX = 50_000  # the most that a slice is charged; a longer turn was delayed by something else
 SMOOTHING = 8  # turns in a moving average
-DEFAULT_SHARE = Settings().copy_share
 IDLE_US_MIN = 2000  # A client that sends one request after the other leaves shorter gaps than this.
 SPARE_COST_US_MAX = 5000  # A request waits for half a slice on average, and this is about what an append takes.
 

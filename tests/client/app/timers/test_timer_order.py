@@ -120,7 +120,7 @@ def test_only_a_timer_that_is_truncated_away_is_reported_as_lost(store, put, mak
 
     assert make().fire_due(AT) == 1
 
-    [warning] = caplog.messages
+    [warning] = [text for name, _, text in caplog.record_tuples if name == "rewind.app"]
     assert "of stream 'truncated' will not fire" in warning
 
 

@@ -113,7 +113,8 @@ class Rebuilds:
         if replica.partition in self._state.append_queues:  # A learner's log is still arriving.
             self._targets[replica] = _Target(raft.log.last_index, now_us)
             return False
-        if replica.applied < max(1, min(target.last_index, raft.log.last_index)):  # A new leader may have truncated the log.
+        last_index = min(target.last_index, raft.log.last_index)  # A new leader may have truncated the log.
+        if replica.applied < max(1, last_index):
             return False
         self._targets[replica] = _Target(raft.commit, now_us, is_rest=True)
         return replica.applied >= raft.commit or now_us - target.set_us < CURRENT_WITHIN_US

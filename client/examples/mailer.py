@@ -60,7 +60,9 @@ def mailer(store: rewind.Store, outbox: Path) -> Effects:
         else:
             customers.execute(event.stream, lambda _: [AddressRefused()], id=key)
 
-    return Effects(store, "mailer", CODEC, welcome, prefix="customer-", after=rewind.NOW, skip_unknown=True)
+    return Effects(
+        store, "mailer", CODEC.only(CustomerRegistered, Erased), welcome, prefix="customer-", after=rewind.NOW
+    )
 
 
 def write(path: Path, letter: str) -> None:

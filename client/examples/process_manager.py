@@ -4,7 +4,7 @@ A process with several steps needs no class of its own. It is a stream with comm
 `inform` tells the process what has happened, and `carry_out` does what the process has decided. To compensate, let
 further reactors release the stock at `GaveUp`, and pay back at `RefundRequested`.
 
-Run it against `rewind-node dev`. It writes `checkouts.db` into the current directory:
+Run it against an empty `rewind-node dev`. It writes `checkouts.db` into the current directory:
 
     REWIND_SERVERS=127.0.0.1:7070 python client/examples/process_manager.py
 """
@@ -48,6 +48,7 @@ class RefundRequested:
 
 
 Checkout = ChargeRequested | GaveUp | RefundRequested
+STOCK, CHECKOUT, PAYMENT = Codec(Reserved), Codec(Checkout), Codec(Charged)
 
 
 def last_step(_: str, event: object) -> str:
@@ -92,15 +93,15 @@ def carry_out(value: object, _: rewind.Event) -> dict[str, Callable[[str], list[
 
 def main() -> None:
     """Reserve an item, and print the events of its order's process."""
-    inputs, checkout_codec = Codec(Reserved | Charged), Codec(Checkout)
+    inputs = (STOCK | CHECKOUT | PAYMENT).only(Reserved, Charged)  # It joins all codecs of the context.
     with rewind.connect() as store:
-        checkouts = Commands(store, checkout_codec, str, last_step)
-        payments = Commands(store, Codec(Charged), str, last_step)
-        store.append("stock-pen", inputs.encode(Reserved("order-1")))
+        checkouts = Commands(store, CHECKOUT, str, last_step)
+        payments = Commands(store, PAYMENT, str, last_step)
+        store.append("stock-pen", STOCK.encode(Reserved("order-1")))
         with (
-            Reactor(checkouts, "inform", inputs, inform, after=None, skip_unknown=True),
+            Reactor(checkouts, "inform", inputs, inform, after=None),
             Timers(checkouts, {"late": give_up}, "checkouts.db", prefix="checkout-"),
-            Reactor(payments, "carry-out", checkout_codec, carry_out, prefix="checkout-", after=None),
+            Reactor(payments, "carry-out", CHECKOUT.only(ChargeRequested), carry_out, prefix="checkout-", after=None),
             store.subscribe_stream("checkout-order-1") as steps,
         ):
             print(*(next(steps).type for _ in range(3)))

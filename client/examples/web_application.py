@@ -106,7 +106,7 @@ async def lifespan(servers: str | None, _: FastAPI) -> AsyncGenerator[dict[str, 
     # Left from the bottom up: closing the group ends its task, which the task group waits for.
     async with (
         rewind.connect_async(servers) as store,
-        AsyncProjection(store, "orders", CODEC, memory, keep_orders, prefix=PREFIX, skip_unknown=True) as view,
+        AsyncProjection(store, "orders", CODEC, memory, keep_orders, prefix=PREFIX) as view,
         asyncio.TaskGroup() as tasks,
         store.group(GROUP, types=["PaymentReceived"], prefix=PREFIX) as group,
     ):

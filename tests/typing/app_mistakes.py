@@ -11,6 +11,7 @@ from rewind.app import (
     Codec,
     Commands,
     Effects,
+    Erased,
     Memory,
     Projection,
     Reactor,
@@ -71,6 +72,23 @@ async def with_asyncio(store: AsyncStore) -> None:
 
     settle(effects)  # type: ignore[arg-type]
     Effects(store, "e", Codec(Paid), send, after=None)  # type: ignore[arg-type]
+
+
+def derived_codecs(store: Store) -> None:
+    joined = Codec(Placed) | Codec(Paid)
+    assert_type(joined, Codec[Placed | Paid])
+    assert_type(joined | Codec(Foreign), Codec[Placed | Paid | Foreign])
+    assert_type(joined.only(Paid), Codec[Paid])
+    assert_type(joined.only(Placed, Paid), Codec[Placed | Paid])
+    assert_type(joined.only(Placed | Paid), Codec[Placed | Paid])
+    assert_type(joined.only(Placed | Paid, Erased), Codec[Placed | Paid | Erased])
+    assert_type(
+        Codec(Placed | Paid, old={"Old": lambda _: [Foreign()], Foreign: lambda _: Paid(1)}), Codec[Placed | Paid]
+    )
+    Commands(store, joined.only(Paid), int, evolve_only_paid)
+
+    Commands(store, joined, int, evolve_only_paid)  # type: ignore[arg-type]
+    joined.only(Paid).encode(Foreign())  # type: ignore[arg-type]
 
 
 def mistakes(store: Store) -> None:

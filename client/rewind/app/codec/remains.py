@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from rewind.app.base.interrupts import ignoring_errors
+from rewind.app.codec.converting import part_with
 from rewind.app.codec.fields import CLASSES_MAX, stored_fields
 from rewind.app.codec.id_types import plain_id
 from rewind.app.codec.probing import (
@@ -89,7 +90,8 @@ def is_stored(read: Callable[[bytes], Any], data: bytes, path: str, owner: str =
 
     def observe(changed: bytes) -> Parts:
         value = read(changed)
-        return dict(parts_of({"values": list(values_at(value, path)), "owner": getattr(value, owner, None)}))
+        person = getattr(part_with(value, owner), owner, None)
+        return dict(parts_of({"values": list(values_at(value, path)), "owner": person}))
 
     parsed = parse(data)
     probe, members = Probe(observe, parsed), list(islice(filter(is_plain, members_of(parsed)), MEMBERS_MAX + 1))

@@ -9,11 +9,11 @@ from rewind.events import Event, NewEvent
 
 
 class CodecView(NamedTuple):
-    """The parts of one `Codec`. `types`, `encode` and `decode` are its public ones."""
+    """The parts of one `Codec`. `types` and `encode` are its public ones."""
 
     types: tuple[str, ...]
     encode: Callable[[Any], NewEvent]
-    decode: Callable[[Event], Any]
+    decode: Callable[[Event], Any]  # It gives `Parts` for a split event.
     fits: Callable[[Event], bool]  # whether an event that was read has needed no repair
     reader_of: Callable[[str], Callable[[bytes], Any]]  # the function that reads a stored name's data, without repair
     reader_like: Callable[[Event], Callable[[bytes], Any]]  # the function that has read an event's data

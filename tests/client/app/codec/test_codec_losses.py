@@ -15,7 +15,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
-from manual import block
+from manual import block, block_names
 from pydantic import AnyUrl, BaseModel, Field, Json, PlainSerializer, RootModel, SecretStr, create_model
 
 from rewind import ALL, Event, InvalidArgument, NewEvent
@@ -244,9 +244,7 @@ def test_an_erased_event_names_the_class_that_it_would_be_read_as(store):
 
 
 def test_the_examples_of_the_manual_run(url, tmp_path, monkeypatch):
-    (tmp_path / "page.py").write_text(
-        block("events-codec", "events-names", "events-change", "events-repair", "events-correct"), "utf-8"
-    )
+    (tmp_path / "page.py").write_text(block(*block_names("events-")), "utf-8")
     monkeypatch.setenv("REWIND_SERVERS", url)
     renamed = make_dataclass("Renamed", [("amount", int, 0)])
 

@@ -28,7 +28,6 @@ from stores.large.many_streams import (
     ERASED,
     FORGOTTEN,
     MARKED,
-    PARTITIONS,
     Filled,
     address,
     partition_of,
@@ -36,6 +35,7 @@ from stores.large.many_streams import (
 from stores.large.operated_cluster import EVENT, STEADY_PREFIX, Cost, OperatedCluster, SteadyWriter
 from stores.large.subjects import COLUMNS
 from stores.postgresql_servers import SCHEMA, STANDBYS, PostgresqlServers
+from stores.rewind_servers import PARTITIONS
 from tables import OUTPUT, Table, conditions, publish, rounded
 
 import rewind

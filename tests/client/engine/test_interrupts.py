@@ -133,6 +133,7 @@ def test_an_interrupted_thread_ends_all_calls_and_skips_no_event(memory):
                 thread.join(WAIT_S)
                 assert not thread.is_alive(), f"seed {seed}"
             assert not futures.wait(submitted, WAIT_S).not_done, f"seed {seed}"
+            assert all(isinstance(each.exception(), RewindError | None) for each in submitted), f"seed {seed}"
             check_whole(subscription, start, seen, seed)
 
 

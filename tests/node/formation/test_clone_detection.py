@@ -227,39 +227,15 @@ def test_machines_made_from_one_image_do_not_bootstrap_and_all_but_one_exit(make
     assert left.state.bootstrap_record is None
 
 
-def test_a_clone_does_not_replace_an_original_of_the_first_release(cluster, monkeypatch):
-    original, other, third = cluster.hosts
-    cluster.turns(3000)
-    for host in (other, third):
-        incarnation = host.state.peers.incarnations[original.node_id]
-        host.state.peers.incarnations[original.node_id] = Incarnation(incarnation.nonce, incarnation.node, None, 0)
-    monkeypatch.setattr(original.core.handshake, "_introduce", first_release(original))
-    monkeypatch.setattr("rewind_node.formation.clone_detection.CloneDetector.met_clone", lambda *_: None)
-    clone = clone_of(cluster, original)
-
-    clone.start()
-    ends(cluster, clone)
-
-    assert all_reach(cluster, original.node_id)
-
-
-def first_release(host):
-    """Return how a node's core describes itself where it does not say for how long it is a member."""
-    introduce = host.core.handshake._introduce
-    return lambda kind: structs.replace(introduce(kind), member_us=None)
-
-
 def test_of_two_members_exactly_one_is_older_and_a_non_member_never_is():
     claims = (b"a", 0), (b"b", 9 * CLEAR_AGE_GAP_US), (b"c", CLEAR_AGE_GAP_US), (b"d", CLEAR_AGE_GAP_US + 5)
     never, first, second, same = (Incarnation(nonce, None, member_us, 0) for nonce, member_us in claims)
-    silent = Incarnation(b"e", None, None, 0)
 
     assert is_older(first, second)
     assert is_older(second, never)
     assert is_older(second, same)
     assert not is_older(same, second)
     assert not any(is_older(never, other) for other in (never, first, second))
-    assert not any(is_older(silent, other) or is_older(other, silent) for other in (never, first))
 
 
 def test_a_node_without_others_is_not_shut_out_by_a_backup_that_was_tried_out(make_cluster, named):

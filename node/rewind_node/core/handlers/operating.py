@@ -7,6 +7,7 @@ through partition 0's queue of map changes, and clients' appends run in between.
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from rewind_cluster import feature_levels
 from rewind_cluster.checklist import VERB as CONFIRM_VERB
 from rewind_cluster.checklist import confirmations
 from rewind_cluster.control_records import Change, NodeState, StateChange
@@ -128,6 +129,8 @@ class _Command:
 
     def _step(self) -> Sequence[Change]:
         """Advance the forecast, or return the changes, recomputed because the map may have changed meanwhile."""
+        if self._control.map.level < feature_levels.OLDEST:  # No change may be logged before its feature level.
+            return self._control.map.first_changes()
         if self._forecast.advance():
             return ()
         self._forecast_done = True

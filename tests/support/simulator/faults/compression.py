@@ -26,7 +26,7 @@ def with_compression(plan: Plan) -> Plan:
 
 
 def switch_now_and_then(world: World, plan: Plan) -> None:
-    """Change the setting until the faults end. The operator does not wait for the feature level."""
+    """Change the setting until the faults end. As with `Operate`, the record of the feature level comes first."""
     random = source(plan.seed, "compression switches")
 
     def poll() -> None:
@@ -35,7 +35,7 @@ def switch_now_and_then(world: World, plan: Plan) -> None:
             assert not is_on or cluster_map.level >= feature_levels.COMPRESSION, (
                 "compression is on below its feature level"
             )
-            if random.random() < (OFF_CHANCE if is_on else ON_CHANCE):
+            if random.random() < (OFF_CHANCE if is_on else ON_CHANCE) and not cluster_map.first_changes():
                 order(world, "set", {"name": "compression", "value": "off" if is_on else "zstd"})
 
     for at_us in range(world.now_us, plan.shape.duration_us, POLL_US):

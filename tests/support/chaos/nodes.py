@@ -13,6 +13,7 @@ import json
 import os
 import re
 import signal
+import socket
 import subprocess
 import time
 from collections.abc import Sequence
@@ -34,6 +35,7 @@ from rewind_node.tools.local.parent_death import dying_with_this_process
 
 RESTART_S = 1.0  # RestartSec of deploy/systemd/rewind-node.service
 STOP_S = 15.0
+CONNECT_S = 0.2
 DESCRIPTORS = 400  # per node: enough for a run, and few enough for a fault to exhaust
 READ_S = 5.0  # for the log reader to finish after its node has exited
 READER = ("/bin/cat",)
@@ -91,6 +93,13 @@ class ChaosNode(LocalNode):
     def running(self) -> bool:
         """Whether it has a process that has not ended."""
         return self.process is not None and self.process.poll() is None
+
+    @property
+    def is_listening(self) -> bool:
+        """Whether its port for clients accepts connections."""
+        with suppress(OSError), socket.create_connection((self.host, self.port), CONNECT_S):
+            return True
+        return False
 
     def last_log_line(self) -> str:
         """Return the last line of its log, once that is whole."""

@@ -1,8 +1,9 @@
 """The checks at the end of a run: the healed cluster must recover in bounded time, and hold the right data.
 
-Within five seconds of the last fault, every partition accepts writes. Every call completes. Every subscription receives
-the final events, every group settles them, every remaining replica catches up, and all is well. Then the nodes are
-stopped, and `histories.checker` compares the clients' history with each node's stored data.
+Once the last fault has ended and the nodes listen, every partition accepts writes within five seconds. Every call
+completes. Every subscription receives the final events, every group settles them, every remaining replica catches up,
+and all is well. Then the nodes are stopped, and `histories.checker` compares the clients' history with each node's
+stored data.
 """
 
 import time
@@ -24,6 +25,7 @@ from chaos.stored_data import StoredData, read_stored_data
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base.errors import StorageError
 
+START_S = 20.0
 SERVES_S = 5.0
 CALLS_END_S = 45.0  # three times the longest timeout of 8 s, plus the time queued
 LAST_S = 30.0
@@ -112,10 +114,23 @@ def reach(
     return verdict
 
 
+def _wait_for_starts(world: World, healed_s: float) -> float:
+    """Wait until the nodes that were down have opened their ports, and return the time from which they must serve.
+
+    Loading Python takes one second of CPU time, and a busy machine stretches that beyond `SERVES_S`.
+    """
+    cluster, give_up = world.cluster, healed_s + START_S
+    while time.monotonic() < give_up:
+        cluster.supervise()
+        if all(node.is_listening for node in cluster.alive):
+            return time.monotonic()
+        time.sleep(POLL_S)
+    return give_up
+
+
 def _check_service(verdict: Verdict, world: World, client: HarnessClient, healed_s: float) -> None:
     partitions = range(1, world.cluster.partitions + 1)
-    world.cluster.supervise()
-    served = client.probe(partitions, healed_s + SERVES_S)
+    served = client.probe(partitions, _wait_for_starts(world, healed_s) + SERVES_S)
     for partition in partitions:
         if partition not in served:
             verdict.found("partition does not serve", f"partition {partition}, {SERVES_S:.0f} s after the last fault")

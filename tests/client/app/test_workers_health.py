@@ -1,0 +1,139 @@
+"""The probe and the metrics that workers serve with `listen`."""
+
+import asyncio
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPConnection
+from threading import Event
+
+import pytest
+from app_examples.domain import CODEC, append, refuse
+from prometheus_client.parser import text_string_to_metric_families
+from waiting import until
+
+import rewind
+from rewind import InvalidArgument
+from rewind.app import AsyncEffects, AsyncWorkers, Effects, Memory, Projection, ProjectionFailed, Workers
+from rewind.app.base.health_server import CONNECTIONS_MAX
+
+HOST = "127.0.0.77"  # No connection of another test takes a port of this address.
+
+
+def free(host=HOST):
+    with socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET) as listener:
+        return listener.getsockname()[:2]
+
+
+def get(address, path):
+    with closing(HTTPConnection(*address, timeout=30)) as connection:
+        connection.request("GET", path)
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+
+def lags(address):
+    status, text = get(address, "/metrics")
+    assert status == 200
+    (family,) = text_string_to_metric_families(text)
+    return {each.labels["worker"]: each.value for each in family.samples}
+
+
+def view(store, handle=lambda *_: None, name="view"):
+    return Projection(store, name, CODEC, Memory(list), handle)
+
+
+@pytest.mark.parametrize("host", [HOST, "::1"])
+def test_a_worker_that_retries_is_live_and_lags_and_the_port_can_be_used_again(store, host):
+    append(store, "s", 1)
+    name, address = 'a "quoted" \\ näme', free(host)
+    workers = Workers(view(store, name=name), Effects(store, "mail", CODEC, refuse, after=None), listen=address)
+
+    for _ in range(2):
+        with workers:
+            until(lambda: lags(address)[name] == 0)
+            assert lags(address)["mail"] > 0
+            assert (get(address, "/livez?verbose"), get(address, "/")[0]) == ((200, "ok\n"), 404)
+        with pytest.raises(ConnectionRefusedError):
+            get(address, "/livez")
+
+
+def test_the_probe_fails_once_a_worker_has_ended(store):
+    address = free()
+    with pytest.raises(ProjectionFailed), Workers(view(store, refuse), listen=address):  # noqa: PT012
+        assert get(address, "/livez")[0] == 200
+        append(store, "s", 1)
+        until(lambda: get(address, "/livez")[0] == 503)
+
+
+def test_a_scrape_that_waits_and_fails_neither_holds_up_the_probe_nor_shows_the_error(store, monkeypatch):
+    address, is_asked, may_fail = free(), Event(), Event()
+
+    async def stuck(*_):
+        is_asked.set()
+        may_fail.wait()
+        raise OSError("password=secret")
+
+    monkeypatch.setattr(Workers, "_lags", stuck)
+    with Workers(view(store), listen=address), ThreadPoolExecutor(1) as pool:
+        scrape = pool.submit(get, address, "/metrics")
+        until(is_asked.is_set)
+        probed = get(address, "/livez")[0]
+        may_fail.set()
+
+        assert (probed, scrape.result()) == (200, (503, "OSError; see the log\n"))
+
+
+def test_silent_callers_hold_a_bounded_number_of_threads_and_do_not_hold_up_the_end(store, monkeypatch):
+    monkeypatch.setattr("rewind.app.base.health_server._Handler.timeout", None)
+    address = free()
+
+    def is_live():
+        with suppress(ConnectionError):
+            return get(address, "/livez")[0] == 200
+
+    with ExitStack() as callers, Workers(view(store), listen=address):
+        silent = [callers.enter_context(socket.create_connection(address)) for _ in range(CONNECTIONS_MAX + 1)]
+        assert silent[-1].recv(1) == b""
+        silent[0].close()
+        until(is_live)
+
+
+def test_a_port_in_use_starts_no_worker_and_a_free_one_does(store):
+    projection = view(store)
+    with (
+        socket.create_server((HOST, 0)) as taken,
+        pytest.raises(InvalidArgument, match=r"already in use.*give each process a free port"),
+        Workers(projection, listen=taken.getsockname()),
+    ):
+        pass
+
+    assert not projection.is_running
+    with Workers(projection, listen=free()):
+        assert projection.is_running
+
+
+@pytest.mark.parametrize("listen", ["127.0.0.1:8081", 8081, (HOST, "8081"), (HOST, 0), (HOST, 70_000)])
+def test_anything_but_a_host_and_a_port_is_refused(store, listen):
+    with pytest.raises(InvalidArgument, match="a host and a port, such as"), Workers(view(store), listen=listen):
+        pass
+
+
+def test_workers_of_asyncio_answer_and_fail_the_probe_while_their_loop_is_blocked(store, url, monkeypatch):
+    append(store, "s", 1)
+    address = free()
+
+    async def run():
+        async with (
+            rewind.connect_async(url) as own,
+            AsyncWorkers(AsyncEffects(own, "mail", CODEC, refuse, after=None), listen=address),
+        ):
+            assert (await asyncio.to_thread(lags, address))["mail"] > 0
+            with monkeypatch.context() as patch:
+                patch.setattr("rewind.app.workers.ANSWER_S", 0.01)
+                assert get(address, "/livez") == (503, "TimeoutError; see the log\n")
+            assert await asyncio.to_thread(get, address, "/livez") == (200, "ok\n")
+
+    asyncio.run(run())
+    with pytest.raises(ConnectionRefusedError):
+        get(address, "/livez")

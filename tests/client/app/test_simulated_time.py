@@ -333,6 +333,20 @@ def test_a_test_can_begin_at_a_past_date(store):
     assert (commands.now(), seen) == (began + 21 * day, [began, leap_day])
 
 
+def test_a_running_worker_keeps_to_a_past_date(store):
+    commands, began = commands_on(store), datetime(2024, 2, 10, tzinfo=UTC)
+    with Timers(commands, {"t": ring}, prefix="s") as timers:
+        settle(timers, now=began)
+        commands.start("s1", [Timer.after("t", DAY)])
+        commands.start("s2", [Timer("t", began - DAY)])
+        until(lambda: commands.load("s2").state)
+        assert [each.at for each in timers.pending()] == [began + DAY]
+
+        settle(timers, now=began + 2 * DAY)
+
+    assert commands.load("s1").state == [Rang("t", began + DAY)]
+
+
 def test_a_past_time_that_only_holds_a_timer_back_does_not_last(store):
     commands, at = commands_on(store), datetime(2025, 1, 1, tzinfo=UTC)
     timers = Timers(commands, {"t": ring}, prefix="s")

@@ -44,6 +44,7 @@ CACHED_PAUSE_S = 2
 CACHED_STREAMS = 240  # At 80 commands a second, so many take the remaining three seconds.
 CACHED = f"commands a second on cached streams after a pause of {CACHED_PAUSE_S} s"
 ENCRYPTED = "new-1,new-16,cold-1,visible-sqlite,reaction"
+SUMMARY = ("new-1", "new-16", "start-1", "visible-sqlite", "many-targets", "rebuild-sqlite")  # for the manual
 
 Figures = dict[str, list[float]]  # each side's figure of each round
 
@@ -218,19 +219,19 @@ def main(rounds: int, size: int, workloads: list[str], encrypted: list[str], out
     if not workloads and not encrypted:
         raise click.UsageError("name a workload in --workloads or --encrypted")
     sides = "`rewind.app`", "with `speculative`", "`eventsourcing` on PostgreSQL"
-    table = [["", *sides, "ratio", "ratio with `speculative`"]]
+    summary, table = ([["", *sides, "ratio", "ratio with `speculative`"]] for _ in range(2))
     figures = {}
     with exit_on_error("applications"):
         for names, suffix in (workloads, ""), (encrypted, ", encrypted"):
             for name, found in (measure(names, rounds, size, is_encrypted=bool(suffix)) if names else {}).items():
                 figures[name + suffix] = found
-                table.append(_row(WORKLOADS[name][0] + suffix, found))
+                (summary if name + suffix in SUMMARY else table).append(_row(WORKLOADS[name][0] + suffix, found))
     versions = [
         PostgresqlServers().versions().partition(",")[0],
         *(f"{each} {version(each)}" for each in ("eventsourcing", "psycopg")),
     ]
     method = conditions(f"{rounds} rounds", ", ".join(versions))
-    publish("applications", {"results": table, "conditions": method}, figures, output)
+    publish("applications", {"summary": summary, "results": table, "conditions": method}, figures, output)
 
 
 if __name__ == "__main__":

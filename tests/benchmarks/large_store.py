@@ -1,7 +1,7 @@
 """Rewind and PostgreSQL on a store of old streams: in memory, on this machine's disk and on a slow one.
 
 It needs root, because it limits memory with cgroups and mounts disk images.
-docs/performance/large-store.md has the method.
+METHODS.md has the method.
 """
 
 import json

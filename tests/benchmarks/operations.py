@@ -1,7 +1,7 @@
 """What operators do to a large store: merges, erasures, backups, repairs and a lost disk, beside a steady writer.
 
 It fails if an append fails, if an event is missing afterwards, or if an erased value is still in a file.
-docs/performance/operations.md has the method.
+METHODS.md has the method.
 """
 
 import asyncio

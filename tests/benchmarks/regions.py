@@ -1,6 +1,6 @@
 """Measures what distance adds to appends, reads and subscriptions, the traffic between regions, and `lead=no`.
 
-    sudo python tests/benchmarks/regions.py [--output docs/operate/regions.md]
+    sudo python tests/benchmarks/regions.py [--output tests/benchmarks/RESULTS.md]
 
 Three nodes run in network namespaces, with round trips of 10, 35 and 70 ms. The application is beside n1, and the other
 two have the label. In the first minute each node still leads one partition, which gives the times by leader. Then n1

@@ -1,4 +1,4 @@
-"""Results as Markdown tables: printed, and written between the markers of the pages in `docs/performance/`.
+"""Results as Markdown tables: printed, and written between the markers of `RESULTS.md` and of the manual.
 
 Only the text between `<!-- table: NAME -->` and `<!-- end -->` is replaced. Conclusions around it are written by hand.
 """
@@ -38,7 +38,7 @@ OUTPUT = click.option(
     "--output",
     type=click.Path(dir_okay=False, writable=True, path_type=Path),
     callback=_check_folder,
-    help="A page such as docs/performance/index.md: marked tables in its folder are replaced, and raw figures added.",
+    help="A page such as RESULTS.md. Marked tables are replaced in it and in the pages that it links to.",
 )
 
 
@@ -108,10 +108,11 @@ def publish(program: str, blocks: Mapping[str, Table | str], figures: object, pa
 
 
 def _write_marked(page: Path, start: str, text: str) -> None:
-    """Replace what follows the marker `start`, in the page and in the pages of one topic beside it."""
+    """Replace what follows the marker `start`, in the page and in the pages that it links to."""
     marked = f"{start}\n\n{text}\n\n<!-- end -->"
     pattern = re.compile(f"{re.escape(start)}.*?<!-- end -->", re.DOTALL)
-    contents = {each: each.read_text("utf-8") for each in (page, *page.parent.glob("*.md"))}
+    linked = [page.parent / path for path in re.findall(r"\]\(([^):#]+\.md)", page.read_text("utf-8"))]
+    contents = {each: each.read_text("utf-8") for each in (page, *linked)}
     changed = {each: pattern.sub(lambda _: marked, old) for each, old in contents.items() if pattern.search(old)}
     for each, content in (changed or {page: f"{contents[page]}\n{marked}\n"}).items():
         each.write_text(content, "utf-8")

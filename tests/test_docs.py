@@ -60,9 +60,9 @@ def test_every_relative_link_and_anchor_resolves() -> None:
     assert not broken, "\n".join(broken)
 
 
-def test_the_menu_has_every_page_once() -> None:
+def test_the_menu_has_every_page_for_users_once() -> None:
     manual = ROOT / "docs"
-    files = {page.relative_to(manual).as_posix() for page in manual.rglob("*.md")} - {"README.md"}
+    files = {page.relative_to(manual).as_posix() for page in manual.rglob("*.md") if page.parent.name != "design"}
 
     menu = re.findall(r"\S+\.md$", (manual / "site/mkdocs.yml").read_text("utf-8"), re.MULTILINE)
 
@@ -110,6 +110,17 @@ def test_the_generated_pages_are_current(monkeypatch):
 
     for page, text in import_module("reference").generated_pages().items():
         assert page.read_text("utf-8") == text, "run `python docs/site/reference.py`"
+
+
+def test_the_tables_of_messages_have_every_message_and_their_links_resolve(monkeypatch, tmp_path):
+    monkeypatch.syspath_prepend(ROOT / "docs/site")
+    tables, page = import_module("message_tables"), tmp_path / "messages.md"
+
+    page.write_text(tables.messages_page(), "utf-8")
+
+    messages = [*tables.CLIENT_CODEC.classes.values(), *tables.PEER_CODEC.classes.values()]
+    assert {message.__name__.lower() for message in messages} <= set(anchors(page))
+    assert {link.removeprefix("#") for link in links(page)} <= set(anchors(page))
 
 
 def test_the_first_change_of_a_contributor_makes_its_test_pass():

@@ -1,1 +1,1 @@
-"""Raft, and the formats and rules that nodes and clients share. `docs/internals/cluster.md` has an overview."""
+"""Raft, and the formats and rules that nodes and clients share. `docs/design/cluster.md` has an overview."""

@@ -59,8 +59,7 @@ def as_page(file: Path) -> tuple[str, set[Path]]:
 
 def gather(pages: Path) -> None:
     """Write the manual, and every file that its links reach, into a folder."""
-    # The folder's README would take the place of index.md.
-    found, written = set(MANUAL.rglob("*.md")) - {MANUAL / "README.md"}, set[Path]()
+    found, written = set(MANUAL.rglob("*.md")), set[Path]()
     while left := found - written:
         file = min(left)
         written.add(file)
@@ -72,7 +71,7 @@ def gather(pages: Path) -> None:
         text, targets = as_page(file)
         found |= targets
         # Design pages and source files would crowd the guides out of the search results.
-        header = "" if file.is_relative_to(MANUAL) and file.parent.name != "internals" else NOT_SEARCHED
+        header = "" if file.is_relative_to(MANUAL) and file.parent.name != "design" else NOT_SEARCHED
         copy.write_text(header + text, "utf-8")
 
 

@@ -1,7 +1,8 @@
-"""The reference page of the wire protocol's messages, generated from their classes, docstrings and comments."""
+"""The tables of the wire protocol's messages, made from their classes and comments. Run this file to print them."""
 
 import ast
 import inspect
+import sys
 from functools import cache
 from importlib import import_module
 from pkgutil import iter_modules
@@ -16,8 +17,8 @@ from rewind_cluster.protocol.peer_messages import PEER_CODEC
 INTRODUCTION = """# Messages
 
 These messages are defined in `cluster/rewind_cluster/protocol/`. Read this page together with the
-[wire protocol](../internals/protocol.md), and the rules for [clients](../internals/client-protocol.md) or
-[peers](../internals/peer-protocol.md), which also explain the fields that recur.
+wire protocol in `docs/design/protocol.md`, and the rules in `client-protocol.md` or `peer-protocol.md`, which also
+explain the fields that recur.
 
 A message is a msgpack array of its code, and then its fields in the order shown. A [structure](#structures) is an array
 of its fields, which begins with a code only if one is shown. Older versions may omit the fields that have a default.
@@ -37,7 +38,7 @@ SCALARS: dict[type[schema.Type], str] = {
 
 
 def messages_page() -> str:
-    """Return the text of `docs/reference/messages.md`."""
+    """Return the tables as a page of Markdown."""
     for module in iter_modules(protocol.__path__):
         import_module(f"{protocol.__name__}.{module.name}")  # This registers the module's messages.
     structures: dict[type, str] = {}
@@ -113,3 +114,7 @@ def _class_bodies(module: str) -> dict[str, list[str]]:
     source = inspect.getsource(import_module(module))
     classes = (node for node in ast.parse(source).body if isinstance(node, ast.ClassDef))
     return {node.name: source.splitlines()[node.body[0].end_lineno : node.end_lineno] for node in classes}
+
+
+if __name__ == "__main__":
+    sys.stdout.buffer.write(messages_page().encode())

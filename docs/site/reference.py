@@ -9,7 +9,6 @@ from typing import Any
 
 import click
 import yaml
-from message_tables import messages_page
 from prometheus_client.parser import text_string_to_metric_families
 
 from rewind.gateway.metrics import Metrics as GatewayMetrics
@@ -169,7 +168,6 @@ def generated_pages() -> dict[Path, str]:
         "alerts": alerts(),
         "options": options(),
         "http-api": http_api(),
-        "messages": [messages_page()],
     }
     note = "<!-- Generated from the source code by `python docs/site/reference.py`. -->\n"
     return {

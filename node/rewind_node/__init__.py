@@ -1,1 +1,1 @@
-"""One Rewind server: storage, sockets, the loop, admin HTTP. See `docs/internals/node.md` for the map."""
+"""One Rewind server: storage, sockets, the loop, admin HTTP. See `docs/design/node.md` for the map."""

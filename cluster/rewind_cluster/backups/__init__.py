@@ -1,1 +1,1 @@
-"""Backup files, their chains, and the repositories that hold them. `docs/internals/backup-format.md` has the format."""
+"""Backup files, their chains, and the repositories that hold them. `docs/design/backup-format.md` has the format."""

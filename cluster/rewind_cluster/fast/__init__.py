@@ -3,7 +3,7 @@
 The Python function is the reference, and stays in its own module. The native function has the same name and returns the
 same results. Limits and classes are passed to it, so that each is defined once. If you change a function that has one
 of these decorators, change its native implementation in a `.pxi` file here; `tests/fast` checks that they agree.
-The same holds for a function whose comment `Short form:` names such a file. See `docs/internals/native.md`.
+The same holds for a function whose comment `Short form:` names such a file. See `docs/design/native.md`.
 """
 
 import sysconfig

@@ -1,7 +1,7 @@
 """The leader's check of append conditions, against the applied events and then the overlay of unapplied ones.
 
 A check never waits, and does a bounded amount of work. If that does not suffice it is *undecided*: the append is
-refused, and the client reads the events itself and tries again from a later position. See `docs/internals/tags.md`.
+refused, and the client reads the events itself and tries again from a later position. See `docs/design/tags.md`.
 
 The applied events and the overlay each get a check's budget, and a check takes at least one step.
 

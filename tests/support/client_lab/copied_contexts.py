@@ -50,7 +50,7 @@ class Context:
                 files[index].write_text(source, "utf-8")
         result = copy.run("import", *files, *options)
         refused = set(re.findall(r"stream '(\w+)' still has", result.err))
-        assert (result.code, "one whole export" in result.err) == ((1, True) if refused else (0, False)), result.err
+        assert (result.code, "in a copy" in result.err) == ((1, True) if refused else (0, False)), result.err
         return copy, refused
 
     def append(self, stream, number=1):

@@ -64,7 +64,6 @@ nav:
           - develop/effects.md
           - develop/groups.md
           - develop/tags.md
-          - develop/long-streams.md
           - develop/sql.md
       - Delete data:
           - develop/deletion.md
@@ -74,12 +73,10 @@ nav:
           - develop/idempotency.md
           - develop/subscriptions.md
       - Frameworks and languages:
-          - develop/django.md
-          - develop/flask.md
+          - develop/frameworks.md
           - develop/eventsourcing.md
           - develop/typescript.md
           - develop/http.md
-          - develop/http-groups.md
   - Operate:
       - Run a cluster:
           - operate/sizing.md

@@ -19,15 +19,17 @@ from rewind_node.cli import run
 
 ROOT = Path(__file__).resolve().parents[2]
 Json = dict[str, Any]
+Row = tuple[str, str, str]
+SHARED_ROWS_MIN = 3  # Fewer rows are easier to read twice than to look up.
 
 
 def table(head: str, rows: Iterable[Iterable[str]]) -> str:
     """Return a table in Markdown. `head` has the titles of its columns, with commas between them."""
     titles = head.split(",")
-    lines = (titles, ["---"] * len(titles), *rows)
-    return "\n".join(
-        "| " + " | ".join(" ".join(cell.replace("|", r"\|").split()) for cell in row) + " |" for row in lines
+    first, *others = (
+        "| " + " | ".join(" ".join(cell.replace("|", r"\|").split()) for cell in row) + " |" for row in (titles, *rows)
     )
+    return "\n".join([first, "|---" * len(titles) + "|", *others])
 
 
 def metrics() -> Iterator[str]:
@@ -111,16 +113,32 @@ def type_of(schema: Json) -> str:
     return text + (f"; default `{json.dumps(schema['default'])}`" if "default" in schema else "")
 
 
-def field_row(name: str, schema: Json, described: Json, *, is_required: bool) -> tuple[str, str, str]:
+def field_row(name: str, schema: Json, described: Json, *, is_required: bool) -> Row:
     """Return the row of a parameter or a field."""
     notes = " (header)" * (described.get("in") == "header") + " (required)" * is_required
     return f"`{name}`{notes}", type_of(schema), described.get("description", "")
+
+
+def field_table(head: str, title: str, rows: list[Row], shown: dict[str, list[Row]]) -> Iterator[str]:
+    """Yield the table of a route or a body, and add it to `shown`. Rows that an earlier table has are only named."""
+    own, notes = rows, []
+    for earlier in sorted(shown, key=lambda each: -len(set(shown[each]) & set(rows))):
+        shared = [row for row in own if row in shown[earlier]]
+        if len(shared) >= SHARED_ROWS_MIN:
+            own = [row for row in own if row not in shared]
+            anchor = re.sub(r"[^\w -]", "", earlier.lower()).replace(" ", "-")
+            notes.append(f"As in [{earlier}](#{anchor}): {', '.join(name for name, _, _ in shared)}.")
+    shown[title] = own
+    yield from notes
+    if own:
+        yield table(head, own)
 
 
 def http_api() -> Iterator[str]:
     """Yield the paragraphs of the page of the gateway's routes."""
     api = json.loads(files("rewind.gateway").joinpath("openapi.json").read_text("utf-8"))
     components = api["components"]
+    shown: dict[str, list[Row]] = {}
     yield "# HTTP API"
     yield "[The guide](../develop/http.md) shows how to use these routes."
     yield api["info"]["description"]
@@ -137,14 +155,11 @@ def http_api() -> Iterator[str]:
                 for each in route.get("parameters", ())
                 if each.get("$ref") != "#/components/parameters/context"
             ]
-            if parameters:
-                yield table(
-                    "parameter,type,meaning",
-                    (
-                        field_row(each["name"], each["schema"], each, is_required=each.get("required", False))
-                        for each in parameters
-                    ),
-                )
+            rows = [
+                field_row(each["name"], each["schema"], each, is_required=each.get("required", False))
+                for each in parameters
+            ]
+            yield from field_table("parameter,type,meaning", f"{method.upper()} {path}", rows, shown)
             for title, body in (("Request", route.get("requestBody", {})), ("Response", route["responses"]["200"])):
                 for content in body.get("content", {}).values():
                     yield f"**{title}:** {type_of(content['schema'])}. {body.get('description', '')}"
@@ -158,7 +173,7 @@ def http_api() -> Iterator[str]:
             field_row(field, each, each, is_required=field in schema.get("required", ()))
             for field, each in schema.get("properties", {}).items()
         ]
-        yield table("field,type,meaning", rows) if rows else f"**Type:** {type_of(schema)}."
+        yield from field_table("field,type,meaning", name, rows, shown) if rows else [f"**Type:** {type_of(schema)}."]
 
 
 def generated_pages() -> dict[Path, str]:

@@ -8,6 +8,14 @@ The module needs the extra `eventsourcing`. The guide is `docs/develop/eventsour
 A materialized view that you query belongs in a database: for the projection `Sales`, set
 `SALES_PERSISTENCE_MODULE=eventsourcing.sqlite`. For a view that is stored as events, subclass `RewindTrackingRecorder`,
 write with `insert_tracking`, and read inside `with self.datastore as store:`.
+
+These are the rarer differences from the library's modules for SQLite and PostgreSQL:
+
+- Versions must start at 0 or 1 and have no gaps. Notification IDs have gaps only after a deletion.
+- Snapshots of several aggregates are validated together, but not written atomically.
+- If a revert of the disks loses events that the aggregate cache may have, loading and saving raise `ProgrammingError`
+  until the application restarts. Snapshots of lost events are ignored.
+- Export and import keep notification IDs and tracking, if you stop the application first.
 """
 
 from rewind.eventsourcing.datastore import RewindDatastore

@@ -2,6 +2,7 @@
 
 import json
 import re
+import runpy
 from concurrent.futures import ThreadPoolExecutor
 from random import Random
 from threading import Barrier
@@ -9,7 +10,7 @@ from uuid import NAMESPACE_URL, uuid4, uuid5
 
 import pytest
 from gateways.running import Caller, fitting, new
-from manual import block
+from manual import ROOT, block
 
 import rewind
 
@@ -252,7 +253,7 @@ def test_random_concurrent_conditions_are_decided_as_the_final_log_says(make_cal
 
 
 def test_the_guides_program_prints_what_its_comments_say(memory, capsys):
-    program = block("tags-find", "tags-unique", "tags-seats", "tags-erasure", "tags-tombstones")
+    program = block("tags-find", "tags-unique")
     program = program.replace("rewind://127.0.0.1:7070", memory.url)
 
     exec(program, {})  # noqa: S102 - the guide's own code
@@ -260,6 +261,14 @@ def test_the_guides_program_prints_what_its_comments_say(memory, capsys):
     printed = capsys.readouterr().out.splitlines()
     assert printed
     assert printed == re.findall(r"print\(.*\)  # (.*)", program)
+
+
+def test_the_example_limits_the_seats_and_stores_no_address_of_an_erased_student(memory, capsys, monkeypatch):
+    monkeypatch.setenv("REWIND_SERVERS", memory.url)
+
+    runpy.run_path(str(ROOT / "client/examples/seats.py"), run_name="__main__")
+
+    assert capsys.readouterr().out == "joined joined full\njoined\nTrue False\n"
 
 
 def test_a_condition_on_its_own_tag_makes_an_append_idempotent(memory):

@@ -14,6 +14,11 @@ from rewind.cli.sql.command import sql
 
 FURTHER_QUESTIONS = [
     """\
+$ rewind sql --stream order-0007 --json "select version, type, data from events order by version desc limit 2"
+{"version":7,"type":"OrderDelivered","data":{"signed_by":"Frances"}}
+{"version":6,"type":"OrderShipped","data":{"parcel":"RW426389489"}}
+""",
+    """\
 $ rewind sql --types OrderCancelled "select left(metadata->>'time', 7) as month, data->>'reason' as reason,
   count(*) as orders from events group by all order by month"
 month    reason           orders
@@ -51,11 +56,11 @@ def test_the_examples_give_the_answers_that_the_page_shows(fresh_memory, run, tm
     for command in block("sql-load", "sql-export").splitlines():
         output_of(command)
 
-    for text in [*map(block, ["sql-books", "sql-order", "sql-copy"]), *FURTHER_QUESTIONS]:
+    for text in [*map(block, ["sql-books", "sql-copy"]), *FURTHER_QUESTIONS]:
         command, answer = re.fullmatch(r'\$ (.*?".*?")\n(.*)', text, re.DOTALL).groups()
         assert [line.rstrip() for line in output_of(command).splitlines()] == answer.splitlines()
     exec(block("sql-frames").replace("127.0.0.1:7070", fresh_memory.url), {})  # noqa: S102 - the manual's example
-    assert len(block_names("sql-")) == 6
+    assert len(block_names("sql-")) == 5
 
 
 def test_the_expressions_in_the_text_work(store, run, query, tmp_path):

@@ -1,4 +1,15 @@
-"""The choice of a preset, and what it does beyond the query in its `.sql` file."""
+"""The choice of a preset, and what it does beyond the query in its `.sql` file.
+
+- Emmett and Marten: archived rows become live, and the stream of another Emmett partition or Marten tenant is called
+  `PARTITION/ID` or `TENANT/ID`.
+- Marten: tombstones are left out, and binary events come from `bdata`. Skipped rows, and the tags in `mt_event_tag_*`,
+  need a `--query`.
+- Message DB and Axon: version 0 becomes version 1.
+- Axon 4 and 5: an event without an aggregate is a stream by itself. `pg_read_all_data` is not enough to read the large
+  objects. With a `--query`, each check of `--follow` scans the table.
+- Rails: an event belongs to its first stream, in the order of that stream's links, or else to `all`. Its first 32 links
+  become tags, and the rest metadata. `--follow` does not work.
+"""
 
 import os
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""The way to an S3 server: the certificate authorities that are trusted, and proxy settings that do not apply."""
+"""The certificate authorities that are trusted for an S3 server."""
 
 import os
 import re
@@ -7,14 +7,11 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache
-from ipaddress import ip_address, ip_network
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import IO
-from urllib.parse import urlsplit
 
 from botocore.httpsession import get_cert_path
-from botocore.utils import get_environ_proxies
 
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[\w+/=\s]+-----END CERTIFICATE-----", re.ASCII)
 _open_bundles: list[IO[bytes]] = []  # Each of these files is deleted when it is closed.
@@ -63,21 +60,3 @@ def _bundle(certificates: str) -> str:
         path = _open_bundles[-1].name
     Path(path).write_text(certificates, "latin-1")
     return path
-
-
-def ignored_proxy_settings(endpoint: str) -> Iterator[str]:
-    """Yield a warning for each proxy setting that would change the route to an endpoint, if `botocore` knew it."""
-    url, proxies = urlsplit(endpoint), get_environ_proxies(endpoint)
-    variable = f"{url.scheme.upper()}_PROXY"
-    is_in_range = any(_is_in(url.hostname or "", entry.strip()) for entry in proxies.get("no", "").split(","))
-    if url.scheme in proxies and is_in_range:
-        yield f"a range of addresses in NO_PROXY is ignored, so requests use {variable}: add {url.hostname} to NO_PROXY"
-    elif url.scheme not in proxies and "all" in proxies and not is_in_range:
-        yield f"ALL_PROXY is ignored, so requests to {url.hostname} use no proxy: for an HTTP proxy, set {variable}"
-
-
-def _is_in(host: str, network: str) -> bool:
-    try:
-        return ip_address(host) in ip_network(network, strict=False)
-    except ValueError:
-        return False

@@ -10,6 +10,8 @@ KILOBYTE = 1000
 DECIMALS_BELOW_GB = 100  # Larger sizes have three digits even without a decimal.
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MICROSECOND = timedelta(microseconds=1)
+UNITS_US = {"s": 1_000_000, "m": 60_000_000, "h": 3_600_000_000, "d": 86_400_000_000}
+DURATION = re.compile(r"([0-9]{1,6})([smhd])")  # Logs have settings in this form, so it must never accept less.
 PLAIN_DATE_YEARS = range(1970, 2104)  # Eight digits with another year are some other number, such as a position.
 # The forms of ISO 8601 that commands accept. `datetime.fromisoformat` alone would misread some others.
 ISO_TIME = re.compile(
@@ -40,6 +42,18 @@ def parse_iso_time(text: str) -> datetime:
 def shown_time(time_us: int) -> str:
     """Return microseconds since 1970 as a time in UTC."""
     return (EPOCH + time_us * MICROSECOND).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+
+
+def parse_duration_us(text: str) -> int | None:
+    """Return the microseconds of a duration such as `30m`, or None for any other text."""
+    found = DURATION.fullmatch(text)
+    return int(found[1]) * UNITS_US[found[2]] if found else None
+
+
+def format_duration(duration_us: int) -> str:
+    """Return a duration in the largest unit that divides it, as in `30m`, or else in seconds with a fraction."""
+    whole = (f"{duration_us // us}{unit}" for unit, us in reversed(UNITS_US.items()) if duration_us % us == 0)
+    return next(whole, f"{duration_us / 1e6}s")
 
 
 def format_age(seconds: int) -> str:

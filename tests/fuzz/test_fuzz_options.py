@@ -18,10 +18,10 @@ from node_storage.segments import put_segment, run_of, segments_of
 
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.protocol.nodes import ADDRESS
+from rewind_cluster.util import addresses
 from rewind_node.admin.http import read_snapshots
 from rewind_node.admin.process import LENGTH
 from rewind_node.admin.routes import State
-from rewind_node.config import addresses
 from rewind_node.config.options import OPTIONS, resolve
 from rewind_node.exits import UsageError
 from rewind_node.network.transport import Transport

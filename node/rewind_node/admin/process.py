@@ -26,8 +26,8 @@ from typing import Any, Self
 import msgpack
 import structlog
 
+from rewind_cluster.util.addresses import join
 from rewind_node.admin.channel import LENGTH, Channel
-from rewind_node.config.addresses import join
 from rewind_node.config.options import HttpOptions
 from rewind_node.exits import AddressUnavailableError
 from rewind_node.health.context_usage import context_table

@@ -23,9 +23,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from rewind_cluster.util.addresses import join, split
 from rewind_node.access.overview import current_reports
 from rewind_node.access.rotation import restart_blocker
-from rewind_node.config.addresses import join, split
 from rewind_node.config.options import LISTENED, NodeOptions, config_file, resolve
 from rewind_node.config.watched_files import WatchedFiles
 from rewind_node.exits import NodeExit

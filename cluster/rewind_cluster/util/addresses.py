@@ -1,4 +1,4 @@
-"""Network addresses as options write them: `host:port`, IPv6 in brackets, `[::1]:7070`.
+"""Network addresses as options and URLs write them: `host:port`, IPv6 in brackets, `[::1]:7070`.
 
 A listen address must be an IP address, because ZeroMQ binds nothing else. An address to advertise or to dial can be a
 host name, which is resolved again for each connection. Invalid input raises `ValueError` with text that reads well
@@ -13,13 +13,13 @@ HOST_NAME_MAX = 253
 HOST_LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)\Z")  # DNS forbids `_`, but it is common in container networks
 
 
-def split(address: str) -> tuple[str, int]:
-    """Return host (without brackets) and port of a well-formed address."""
+def split(address: str, port_min: int = 1) -> tuple[str, int]:
+    """Return host (without brackets) and port of a well-formed address. To allow any free port, give `port_min=0`."""
     host, colon, port = address.rpartition(":")
     if not colon or not host:
         raise ValueError(f"{address!r} is not HOST:PORT, for example 127.0.0.1:7070 or [::1]:7070")
-    if not (port.isascii() and port.isdecimal() and 1 <= int(port) <= PORT_MAX):
-        raise ValueError(f"{address!r} has no port from 1 to {PORT_MAX}")
+    if not (port.isascii() and port.isdecimal() and port_min <= int(port) <= PORT_MAX):
+        raise ValueError(f"{address!r} has no port from {port_min} to {PORT_MAX}")
     if host.startswith("[") and host.endswith("]"):
         return _ipv6(address, host[1:-1]), int(port)
     if ":" in host:
@@ -30,7 +30,7 @@ def split(address: str) -> tuple[str, int]:
 def listening(address: str) -> str:
     """Return the canonical form of a listen address, or raise `ValueError`."""
     host, port = split(address)
-    # A wildcard is allowed here, because `options` requires a key or `--insecure` beyond loopback.
+    # A wildcard is allowed here, because a node requires a key or `--insecure` beyond loopback.
     host = {"localhost": "127.0.0.1", "*": "0.0.0.0"}.get(host, host)  # noqa: S104 - the operator asked for it
     if _ip(host) is None:
         raise ValueError(

@@ -27,7 +27,11 @@ from rewind_node.exits import UsageError
 from rewind_node.network.transport import Transport
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.errors import StorageFailedError, UnknownFormatError
-from rewind_node.storage.data_directory import FORMAT_VERSION, check_format, read_format
+from rewind_node.storage.base.formats import (
+    NEWEST_FORMAT,
+    WHOLE_ENTRIES_FORMAT,
+)
+from rewind_node.storage.data_directory import check_format, read_format
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.index.stream_blocks import ROW, Block, pack_block
 from rewind_node.storage.log.position_blocks import pack_positions, unpack_block
@@ -403,7 +407,7 @@ def test_any_stored_format_is_known_newer_corrupt_or_foreign(value: bytes, seale
     except (DamagedError, UnknownFormatError, StorageFailedError):
         return
 
-    assert layout.WHOLE_ENTRIES <= int.from_bytes(value) <= FORMAT_VERSION
+    assert WHOLE_ENTRIES_FORMAT <= int.from_bytes(value) <= NEWEST_FORMAT
 
 
 # A published snapshot contains values reported by other nodes.

@@ -7,7 +7,10 @@ from pathlib import Path
 import pytest
 from real_nodes.program import RealProgram, flags_of
 
-from rewind_node.storage.data_directory import FORMAT_VERSION, SHARD, init_or_check_format
+from rewind_node.storage.base.formats import (
+    NEWEST_FORMAT,
+)
+from rewind_node.storage.data_directory import SHARD, init_or_check_format
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.tools.local.demo import free_port_base
 from rewind_node.tools.local.local_cluster import HOST
@@ -103,7 +106,7 @@ def test_data_of_another_cluster_exits_with_5_and_is_kept(start_program: Start, 
 def test_data_of_a_newer_version_exits_with_6(start_program: Start, base: int, tmp_path: Path) -> None:
     (tmp_path / "data" / SHARD).mkdir(parents=True)
     engine = LmdbEngine.open(tmp_path / "data" / SHARD)
-    init_or_check_format(engine, FORMAT_VERSION + 1)
+    init_or_check_format(engine, NEWEST_FORMAT + 1)
     engine.close()
 
     program = start_program(*flags_of(base, tmp_path / "data"))

@@ -20,9 +20,11 @@ from struct import error as StructError  # noqa: N812 - its own name says nothin
 
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.feature_levels import CONTEXT_USAGE
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.damaged_keys import scan_verified
+from rewind_node.storage.base.formats import (
+    CONTEXT_USAGE_FORMAT,
+)
 from rewind_node.storage.log.store import Store
 
 SLICE_ENTRIES, SLICE_BYTES = 256, 256 * 1024  # Verifying this much takes about a millisecond.
@@ -135,7 +137,7 @@ class ContextSizes:
                 self._changed.add(entry.context)
 
     def _write(self) -> None:
-        if self._store.format < CONTEXT_USAGE:
+        if self._store.format < CONTEXT_USAGE_FORMAT:
             return
         summary = _SUMMARY.pack(self._checkpointed, self._total, self.uncounted.start, self.uncounted.stop)
         key_of = partial(layout.CONTEXT_KEY.pack, self._partition)

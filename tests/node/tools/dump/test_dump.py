@@ -16,8 +16,11 @@ from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.entry import HEADER_BYTES, Entry, EntryKind
 from rewind_cluster.records import Marking, RecordBatch, RecordKind, Refusal, pack_record, pack_refusal, pack_run
 from rewind_node.storage.base.errors import DataDirectoryInUseError, StorageFailedError, UnknownFormatError
+from rewind_node.storage.base.formats import (
+    NEWEST_FORMAT,
+)
 from rewind_node.storage.base.layout import CONTEXT_KEY, INDEX_TABLES, format_row
-from rewind_node.storage.data_directory import FORMAT_VERSION, DataDirectory, init_or_check_format
+from rewind_node.storage.data_directory import DataDirectory, init_or_check_format
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.engine.lmdb_reader import LmdbReader
 from rewind_node.storage.log.store import GroupRow, PositionRow, ReplicaState, SessionRun, Store, StreamRow
@@ -234,7 +237,7 @@ def test_a_directory_without_data_is_reported(tmp_path: Path, name: str) -> None
 
 def test_a_newer_format_is_refused(directory: Path) -> None:
     engine = LmdbEngine.open(directory / "shard-0")
-    engine.put("node", [format_row(FORMAT_VERSION + 1)])
+    engine.put("node", [format_row(NEWEST_FORMAT + 1)])
     engine.commit()
     engine.close()
 

@@ -4,12 +4,18 @@ A key counts as read if the object changes, or cannot be made, when the key is r
 dictionaries are data, so `*` stands for them.
 """
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from rewind.app.codec.layouts import Layout
+from rewind.app.codec.decoders import ClassDecoder, FunctionDecoder
+from rewind.app.codec.deriving import Definition
+from rewind.app.codec.errors import UndecodableEvent
+from rewind.app.codec.layouts import Layout, layout_of
 from rewind.app.codec.probing import REMOVED, Probe, parse, parts_of
+from rewind.arguments import bounded
+from rewind.errors import InvalidArgument
 from rewind.events import Event
 
 # The limit for each kind of finding. If keys are data after all, there may be a finding for each event.
@@ -84,6 +90,72 @@ class Findings:
     def listed(self) -> tuple[Finding, ...]:
         """Return the findings, by type and problem."""
         return tuple(replace(self._first[kind], count=self._counts[kind]) for kind in sorted(self._first))
+
+
+class Checker:
+    """One run of `Codec.check`, with that codec's definition and functions.
+
+    `decode` gives `Parts` for a split event. `fits` says whether an event has needed no repair, and `decoder_of` gives
+    the decoder that has read it. `decode_whole` also gives the objects that `only` has left out.
+    """
+
+    def __init__(
+        self,
+        definition: Definition,
+        decode: Callable[[Event], object],
+        fits: Callable[[Event], bool],
+        decoder_of: Callable[[Event], ClassDecoder | FunctionDecoder],
+        decode_whole: Callable[[Event], Iterable[object]],
+    ) -> None:
+        self._definition = definition
+        self._decode, self._fits, self._decoder_of, self._decode_whole = decode, fits, decoder_of, decode_whole
+        self._keys = UnreadKeys()
+        self._failures, self._unread, self._repaired = Findings(), Findings(), Findings()
+
+    def check(self, events: Iterable[Event], ignore: Iterable[str]) -> CheckReport:
+        """Return the report on some events."""
+        if isinstance(ignore, str) or not all(hasattr(each, "__iter__") for each in (events, ignore)):
+            raise InvalidArgument('give check(store.read_all(), ignore=["Paid.terminal"]), with a blocking store')
+        ignored, count = set(bounded("ignore", ignore)), 0
+        for event in events:
+            if not isinstance(event, Event):
+                raise InvalidArgument(f"check needs stored events, as from read_all(), not {type(event).__name__}")
+            count += 1
+            self._check_event(event, ignored)
+        return CheckReport(count, self._failures.listed(), self._unread.listed(), self._repaired.listed())
+
+    def _check_event(self, event: Event, ignored: Container[str]) -> None:
+        try:
+            value = self._decode(event)
+        except UndecodableEvent as error:
+            self._failures.add(event, error.args[3])
+            return
+        if event.type in self._definition.left_out and self._is_wrongly_left_out(event):
+            self._failures.add(
+                event, "is skipped, but gives a class of `only`: correct its function's annotated result"
+            )
+        entry = self._definition.kept.get(event.type)
+        if entry is None or entry.decoder is None or (not event.data and event.erased):
+            return
+        for name, problem in self._decoder_of(event).changes_in(event.data).items():
+            if f"{event.type}.{name}" not in ignored:
+                self._failures.add(event, problem, name)
+        if not self._fits(event):
+            self._repaired.add(event, f"is {'skipped' if value is None else 'converted'} by its function in `repair`")
+            return
+        layout = layout_of(entry.how) if isinstance(entry.how, type) else None
+        for key in self._keys.of(event, entry.decoder.decode_unchecked, layout):
+            if f"{event.type}.{key}" not in ignored:
+                self._unread.add(event, f"has the key {key!r}, which no field reads", key)
+
+    def _is_wrongly_left_out(self, event: Event) -> bool:
+        """Return whether a function gives one of the kept classes for an event, against its annotation."""
+        entry = self._definition.entries[event.type]
+        if isinstance(entry.decoder, ClassDecoder) and not entry.repair:
+            return False
+        with suppress(UndecodableEvent):  # The source's check reports that.
+            return any(type(value) in self._definition.classes for value in self._decode_whole(event))
+        return False
 
 
 class UnreadKeys:

@@ -172,8 +172,9 @@ class Codec(Generic[E]):
         """Return a codec for some of the classes, with their settings. Type checkers take up to four, or a union.
 
         A reader skips the other stored names of this codec without decoding them, and still fails at an unknown name.
-        A function in `old` or `repair` is run unless its annotated result has none of the classes. To accept erased
-        events, name `Erased` too.
+        A function in `old` or `repair` is run unless its annotated result has none of the classes or their bases. To
+        accept erased events, name `Erased` too. A projection does not go back for a class that you add later, so
+        rebuild it then.
 
         `Commands` never skip a class that is left out: they raise `UndecodableEvent`, because they would decide without
         that event. `forget` erases the personal fields of all classes, also of those that are left out.
@@ -300,8 +301,8 @@ class Codec(Generic[E]):
 
     def _erased(self, name: str) -> Erased | None:
         """Return the object for an erased event, or None if its left-out class is decoded only for a repair."""
-        classes = self._entries[name].results()
-        if classes and not self._is_strict and self._names.keys().isdisjoint(classes):
+        classes = (entry := self._entries[name]).results()
+        if classes and not self._is_strict and self._names.keys().isdisjoint(entry.possible_results):
             return None
         return Erased(name, classes[0].__name__ if len(classes) == 1 else name)
 

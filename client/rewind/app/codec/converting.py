@@ -87,6 +87,18 @@ class Conversions:
         found = self._follow([cls for cls in classes if not (may_skip and cls is NoneType)], ())
         return list(dict.fromkeys(found) if all(cls in self.classes for cls in found) else self.classes)
 
+    def subclasses_from(self, how: Function | None) -> set[type]:
+        """Return the classes of the union that a function may give because they derive from its annotated results."""
+        first = self.steps.get(how) if isinstance(how, type) else how
+        found: set[type] = set()
+        waiting = [first] if first else []
+        while waiting:
+            annotated = set(_annotated_results(waiting.pop()))
+            new = {cls for cls in (*self.classes, *self.steps) if not annotated.isdisjoint(cls.__mro__)} - found
+            found |= new
+            waiting += [self.steps[cls] for cls in new if cls in self.steps]
+        return found & self.classes.keys()
+
     def _follow(self, classes: Collection[Any], passed: tuple[type, ...]) -> list[Any]:
         """Replace each older class by the annotated results of its conversion."""
         found = []

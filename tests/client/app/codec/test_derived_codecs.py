@@ -230,3 +230,61 @@ def test_the_check_finds_an_annotation_that_makes_a_reader_skip_its_class(store)
     report = Codec(Opened | Issued, old={"Old": convert}).only(Issued).check(store.read_all())
 
     assert (bool(report), "annotated result" in str(report)) == (False, True)
+
+
+@dataclass
+class Reissued(Issued):
+    pass
+
+
+@dataclass
+class Draft:
+    cents: int
+
+
+@dataclass
+class SignedDraft(Draft):
+    pass
+
+
+def reissue(data) -> Issued:
+    return Reissued(data["cents"])
+
+
+def sign(data) -> Draft:
+    return SignedDraft(data["cents"])
+
+
+def discard(_draft) -> Closed:
+    return Closed()
+
+
+def issue(draft) -> Issued:
+    return Reissued(draft.cents)
+
+
+@pytest.mark.parametrize("read", [projected, performed])
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"old": {"Old": reissue}},
+        {"old": {"Old": sign, Draft: discard, SignedDraft: issue}},
+        {"old": {"Old": SignedDraft, SignedDraft: issue}},
+        {"old": {"Old": Opened}, "repair": {"Old": reissue}},
+    ],
+)
+def test_a_narrow_reader_gets_the_subclass_that_a_function_gives_for_its_annotated_class(store, read, settings):
+    store.append("s", NewEvent("Old", b'{"cents":1}'))
+
+    assert read(store, Codec(Opened | Issued | Reissued | Closed, **settings).only(Reissued)) == [Reissued(1)]
+
+
+def test_a_worker_leaves_the_subclass_that_a_function_gives_to_the_version_that_reads_it(store):
+    codec = Codec(Issued | Reissued, old={"Old": reissue})
+    assert performed(store, codec) == []
+    store.append("s", NewEvent("Old", b'{"cents":1}'))
+
+    with pytest.raises(UndecodableEvent, match="keep its classes in `only`"):
+        performed(store, codec.only(Issued))
+
+    assert performed(store, codec) == [Reissued(1)]

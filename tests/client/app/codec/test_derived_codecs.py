@@ -18,6 +18,7 @@ from rewind.app import (
     Tombstone,
     UndecodableEvent,
 )
+from rewind.app.commands.model import Model
 
 
 @dataclass
@@ -288,3 +289,15 @@ def test_a_worker_leaves_the_subclass_that_a_function_gives_to_the_version_that_
         performed(store, codec.only(Issued))
 
     assert performed(store, codec) == [Reissued(1)]
+
+
+@pytest.mark.parametrize("owner", ["customer", "agent"])
+def test_joining_a_codec_keeps_what_the_provenance_of_a_personal_event_is_derived_from(owner):
+    call = make_dataclass("Call", [("customer", int), ("agent", int), ("note", str, "")])
+    calls = Codec(call, tags={"customer": "customer", "agent": "agent"}, personal={call: {"note": "customer"}})
+    hired = make_dataclass("Hired", [(owner, int), ("name", str, "")])
+    staff = Codec(hired, tags={owner: "agent"}, personal={hired: {"name": owner}})
+
+    models = [Model(codec, list, Mock(), False, ()) for codec in (calls, calls | staff, staff | calls)]
+
+    assert [model.lasting_content(calls.encode(call(7, 1, "Ada"))) for model in models] == [b"customer:7"] * 3

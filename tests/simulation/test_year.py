@@ -26,7 +26,7 @@ DELETED_CONTEXTS = {
     "PositionIndex.known_heads",
     "TagIndex.starts",
 }
-SESSIONS = {"Session.runs", "SessionTable._sessions", "SnapshotState._owners"}
+SESSIONS = {"Session.runs", "SessionTable.by_recency", "SnapshotState._owners"}
 TERMS = {"RaftLog._terms", "RaftLog._term_starts"}
 # These have a fixed capacity, which a year does not fill.
 BOUNDED = {"Activity._samples", "Handshake._logged_refusals", "RaftLog._cache", "WriteCounts.history"}

@@ -76,7 +76,7 @@ PLANTS = (
                 EventIndex.__init__,
                 """
                   self.sessions = SessionTable(store.session_runs(partition))
-                + for session in self.sessions._sessions.values():
+                + for session in self.sessions.by_recency.values():
                 +     session.runs.clear()
                 +     session.last = 0
                 """,

@@ -267,19 +267,17 @@ class Codec(Generic[E]):
                 return tombstone_of(event, self._personal)
             reason = "is unknown: add its class to the codec, or list the type in `old`"
             reason = LEFT_OUT if name in self._definition.left_out else reason
-        elif not event.data and event.erased:
+        elif not (data := event.data) and event.erased:
             return self._erased(name)
         else:
             try:
-                value: E = (decoder.decode if decoder.needs_check else decoder.decode_unchecked)(event.data)
+                value: E = (decoder.decode if decoder.needs_check else decoder.decode_unchecked)(data)
             except Exception as error:  # Validators and the functions in `old` may raise anything.
                 # Bad data fails each time, so an error that does not recur was not caused by the data.
-                if is_interrupt(error) or succeeds(decoder.decode_unchecked, event.data):
+                if is_interrupt(error) or succeeds(decoder.decode_unchecked, data):
                     raise
                 reason = (
-                    "it begins with a byte order mark"
-                    if event.data.startswith(BOM_UTF8)
-                    else summary_of(error, self._names)
+                    "it begins with a byte order mark" if data.startswith(BOM_UTF8) else summary_of(error, self._names)
                 )
             else:
                 if type(value) in self._names:

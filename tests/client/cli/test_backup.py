@@ -348,3 +348,24 @@ def test_a_repeating_run_follows_its_key_file_and_outlasts_its_absence(backup, r
 
     assert (code, [line.split()[0] for line in lines if " stored in " in line]) == (0, ["full", "full", "increment"])
     assert len({chain["key_id"] for chain in backup("list", repository, "--json")[1]}) == 2
+
+
+def test_the_printed_steps_rotate_a_backup_key(backup, repository, key, tmp_path, capsys):
+    def step(flag):
+        assert execute(["key", str(key), flag]) == 0
+        return capsys.readouterr().out.partition("for a backup key: ")[2]
+
+    def listed_keys():
+        return {row["key_id"] for row in backup("list", repository, "--json")[1]}
+
+    assert backup("run", repository, "--backup-key", key)[0] == 0
+    (old,) = listed_keys()
+
+    assert step("--add") == "run --swap.\n"
+    assert step("--swap").endswith(f"--drop only when `rewind backup list` shows no chain with the key {old}.\n")
+    assert backup("run", repository, "--backup-key", key, "--full", "--keep", "0s")[0] == 0
+    assert old not in listed_keys()
+    assert f"delete {key}.before-drop once `rewind backup verify` passes" in step("--drop")
+
+    assert backup("verify", repository, "--backup-key", key)[0] == 0
+    assert restored_events(repository, tmp_path, capsys, "--backup-key", str(key)) == 10

@@ -8,9 +8,12 @@ the replica IDs, so it says nothing about a replica that was created later.
 A run also removes a replica whose deletion a corrupt page blocks, by leaving its rows out. That run is due at once,
 because the partition lacks a replica until then.
 
-Runs begin `defrag-every` apart, unless a partition is *overdue*: its deletions have been pending for that long, and its
-leader waits for this node. A recent run does not prevent that. A replica may have come or gone since, and deletions
-that follow the snapshot of a `GONE` count as pending since that snapshot, however much later they came.
+A run compresses the rows that it copies, so one is also due when `compression` is turned on while this node has
+replicas. The stored note records that, so a restart does not lose it.
+
+Other runs begin `defrag-every` apart, unless a partition is *overdue*: its deletions have been pending for that long,
+and its leader waits for this node. A recent run does not prevent that. A replica may have come or gone since, and
+deletions that follow the snapshot of a `GONE` count as pending since that snapshot, however much later they came.
 
 A *slice* is one short step of the copy. The throttle decides when the next may run.
 """
@@ -20,6 +23,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, ClassVar
 
 import msgspec
+from msgspec.structs import replace
 
 from rewind_cluster.clock import microseconds
 from rewind_cluster.deletion.progress import FilesReport, Stage, WaitingReport
@@ -49,12 +53,14 @@ class Note(msgspec.Struct, frozen=True, array_like=True):
 
     `replicas` has each replica's ID, the index up to which its log is compacted, and that entry's timestamp. `absent`
     has the highest replica ID that was ever used here, for each partition whose rows were all deleted.
+    `awaits_compression` is set later, if compression is turned on after that start.
     """
 
     cluster_id: str = ""
     began_wall_us: int = 0
     replicas: dict[int, tuple[int, int, int]] = {}
     absent: dict[int, int] = {}
+    awaits_compression: bool = False
 
 
 class Defragmenter:
@@ -74,6 +80,7 @@ class Defragmenter:
         self._run: tuple[Defragmentation, Note] | None = None
         self._due_us: int | None = None  # The node has been due since this time.
         self._failed_us: int | None = None
+        self._was_plain = False  # At the last check, compression was off and this node had data replicas.
         # The next run waits until each partition here is compacted up to this snapshot index.
         self._awaited: dict[int, int] | None = None
         # By partition: the replica, the index up to which its log is compacted, and that entry's timestamp.
@@ -139,10 +146,26 @@ class Defragmenter:
     # Starting.
 
     def track_compactions(self) -> None:
-        """Record the timestamp up to which each log is compacted, before the next compaction removes that entry."""
+        """Record the timestamp up to which each log is compacted, before the next compaction removes that entry.
+
+        The setting `compression` is checked here too, because this runs more often than `poll`.
+        """
+        if self._state.map is not None:
+            self._track_compression()
         for partition, replica in self._state.replicas.items():
             if replica.compacted and self._compacted_times.get(partition, ())[:2] != (replica, replica.compacted):
                 replica.guard(self._track_compaction, replica)
+
+    def _track_compression(self) -> None:
+        """Record in the notes that compression has been turned on, if the last call has found it off."""
+        state = self._state
+        is_on = state.cluster_map.settings.compression
+        if is_on and self._was_plain:
+            self._stored = replace(self._note, cluster_id=state.cluster_id, awaits_compression=True)
+            state.store.put_node_value(NOTE_KEY, msgspec.msgpack.encode(self._stored))
+            if self._run is not None:  # It has copied some rows as they were.
+                self._run = self._run[0], replace(self._run[1], awaits_compression=True)
+        self._was_plain = not is_on and any(isinstance(each, DataPartition) for each in state.replicas.values())
 
     def _track_compaction(self, replica: Replica) -> None:
         """Record the timestamp of the snapshot at `compacted`, or 0 if a gap has replaced it.
@@ -171,6 +194,8 @@ class Defragmenter:
 
     def _should_run(self, files: Collection[FilesReport], waiting: Collection[WaitingReport], every_us: int) -> bool:
         state = self._state
+        if self._note.awaits_compression and state.cluster_map.settings.compression:
+            return True
         # A last run in the future means a wrong clock, and delays nothing.
         if not 0 <= state.wall_us - self._note.began_wall_us < every_us:
             return self._would_help(files)
@@ -214,7 +239,7 @@ class Defragmenter:
         except DefragmentationError as error:
             self._fail(error)
         else:
-            state.log.info("defragmenting the database, to remove deleted data")
+            state.log.info("defragmenting the database")
 
     # Running.
 

@@ -447,3 +447,37 @@ def test_no_node_defragments_early_for_a_deletion_that_waits_for_a_node_that_is_
 
     assert script.waiting() == [("down", ["n3"])]
     assert script.hosts[3].engine.defragmentations == 1
+
+
+@pytest.mark.parametrize("trouble", ["none", "down", "restart"])
+def test_turning_compression_on_makes_one_defragmentation_due(script, monkeypatch, trouble):
+    monkeypatch.setattr(defragmenter, "DELAY_US", 3_000_000)
+    third = script.hosts[2]
+    script.change(SettingChange("defrag-every", "7d"))
+    script.write("public-b")
+
+    if trouble == "down":
+        third.crash()
+    script.change(SettingChange("compression", "zstd"))
+    script.run(2000)
+    if trouble == "restart":
+        third.crash()
+    if trouble != "none":
+        third.start()
+
+    script.until(lambda: all(host.engine.defragmentations for host in script.hosts[:3]))
+    third.crash()
+    third.start()
+    script.move(*script.hosts[1:])  # The new replica is written compressed.
+    script.run(6000)
+    assert [host.engine.defragmentations for host in script.hosts] == [1, 1, 1, 0]
+
+
+def test_defrag_every_never_also_holds_for_compression(script, monkeypatch):
+    monkeypatch.setattr(defragmenter, "DELAY_US", 1_000_000)
+    script.change(SettingChange("defrag-every", "never"))
+    script.change(SettingChange("compression", "zstd"))
+
+    script.run(4000)
+
+    assert [host.engine.defragmentations for host in script.hosts] == [0, 0, 0, 0]

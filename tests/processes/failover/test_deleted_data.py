@@ -24,6 +24,7 @@ from rewind_cluster.backups.chains import chains_in
 from rewind_cluster.backups.reader import BackupFile
 from rewind_cluster.backups.urls import open_repository
 from rewind_cluster.feature_levels import COMPRESSION
+from rewind_node.cli import execute
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.log.store import Store
 from rewind_node.tools.local.local_cluster import readiness_problem
@@ -348,3 +349,20 @@ def test_deletions_on_a_full_disk_keep_rows_compressed_although_the_setting_is_o
         assert run(cluster, "deletions", "--wait").code == 0
         assert sum(event.data.count(b"stays") for event in store.read("kept")) == 150 * 30_000
     assert files_with_word(cluster) == []
+
+
+def test_turning_compression_on_compresses_the_old_events_without_a_deletion(make_cluster):
+    cluster = make_cluster(nodes=1, partitions=1).serve()
+    with rewind.connect(cluster.url, timeout=60) as store:
+        store.append("old", NewEvent("Public", WORD * 100))
+
+    def forms():
+        found = command("dump", cluster.nodes[0].directory, "--search", WORD.decode(), program=execute).out
+        return {row["compressed"] for row in map(json.loads, found.splitlines()) if row["kind"] == "match"}
+
+    assert forms() == {False}
+
+    for setting in (("defrag-every", "1s"), ("compression", "zstd")):
+        assert run(cluster, "settings", *setting).code == 0
+
+    until(lambda: True in forms(), "the old event is compressed")

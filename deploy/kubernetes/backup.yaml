@@ -1,5 +1,5 @@
 # A backup every five minutes, and a weekly verification, for the cluster of rewind.yaml. Write the bucket's variables,
-# which docs/operate/s3.md lists, into ~/s3.env, and set `image:` and the repository below, twice each. Then, in this
+# which ../systemd/backup.env lists, into ~/s3.env, and set `image:` and the repository below, twice each. Then, in this
 # folder:
 #
 #     umask 077

@@ -1,4 +1,4 @@
-# rewind.yaml with the init container of restore.yaml, for docs/operate/manifests.md. They must be applied together,
+# rewind.yaml with the init container of restore.yaml, for README.md. They must be applied together,
 # because pods that start on empty volumes without the init container bootstrap an empty cluster.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization

@@ -23,8 +23,8 @@
 #     kubectl scale statefulset/rewind --replicas 3
 #     kubectl logs rewind-0 --container recover --follow
 #
-# Before the second of these commands, continue the list in docs/operate/recovery.md at "Repeat the revocations and
-# deletions". Removed users may be valid again, and the status waits until retentions and reactors are confirmed.
+# Before the second of these commands, follow docs/operate/after-restore.md. Removed users may be valid again, and the
+# status waits until retentions and reactors are confirmed.
 #
 #     kubectl wait statefulset/rewind --for=jsonpath={.status.readyReplicas}=3 --timeout=24h
 #     kubectl exec rewind-0 -- rewind status --wait

@@ -1,4 +1,4 @@
-# A patch for rewind.yaml: each pod restores a backup before its node starts. docs/operate/manifests.md has the procedure,
+# A patch for rewind.yaml: each pod restores a backup before its node starts. README.md has the procedure,
 # and kustomization.yaml applies it. Set `image:` as in rewind.yaml. With more than three pods, list all in both
 # REWIND_SEEDS. URL, ID and TIME come from the ConfigMap rewind-restore.
 #

@@ -16,7 +16,7 @@
 #     kubectl exec rewind-0 -- cat shop.rewind | kubectl create secret generic shop --from-file shop.rewind=/dev/stdin
 #
 # A change to the pods, such as a new image, takes effect with ./restart.sh.
-# docs/operate/manifests.md says how to scale and upgrade.
+# README.md says how to scale and upgrade.
 #
 # The rest of this file is rendered from the Helm chart, by deploy/helm/render.py.
 apiVersion: policy/v1

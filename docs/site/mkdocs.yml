@@ -87,26 +87,20 @@ nav:
           - operate/nodes.md
           - operate/regions.md
           - operate/upgrading.md
-      - From time to time:
-          - operate/key-rotation.md
-          - operate/load-testing.md
-      - Platforms:
+      - As needed:
           - operate/kubernetes.md
-          - operate/manifests.md
-          - operate/instances.md
-          - operate/s3.md
           - operate/gateway.md
+          - operate/load-testing.md
       - When something fails:
           - operate/runbook.md
-          - operate/health.md
           - operate/disk-space.md
           - operate/restore.md
           - operate/recovery.md
+          - operate/after-restore.md
       - Migration and tenants:
           - operate/sharing.md
           - operate/moving.md
           - operate/standby.md
-          - operate/more-partitions.md
           - operate/copying.md
   - Reference:
       - reference/api.md

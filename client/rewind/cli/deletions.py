@@ -51,6 +51,10 @@ def deletions(options: Options, before: str | None, wait_s: float | None) -> int
 
     down: a node that may have the data. Start it. If it is lost for good, remove it and destroy its disk.
 
+    Deleted events that lie among others free their pages only if they are an eighth of that part of the log, or if the
+    disk is nearly full. Each gap keeps about 130 bytes, each tombstone takes about 300, and erasing fields adds 32 to
+    their log entry.
+
     JSON keys: gone_before, which starts over after a restore or recovery, and waiting (partition, since, stage, nodes).
     """
     try:

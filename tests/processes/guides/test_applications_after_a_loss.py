@@ -1,4 +1,4 @@
-"""The lists of `recovery.md` and `restore.md`, from top to bottom, for an application with all kinds of workers."""
+"""A recovery and a restore with their checklist, from top to bottom, for an application with all kinds of workers."""
 
 import re
 import runpy
@@ -15,6 +15,7 @@ from unittest.mock import MagicMock
 import pytest
 from app_examples.domain import WAIT_S
 from manual import ROOT, block
+from procedures import last_command, steps_of
 from real_nodes.keyed_cluster import command
 from real_nodes.shell import run_script
 from waiting import until
@@ -87,9 +88,8 @@ class Shop:
             until(lambda: len(list(app.store.read_all(types=["Renewed"]))) == PLANS * PERIODS)
             app.charges.catch_up(timeout=WAIT_S)
 
-    def follow(self, name, **words):
-        """Run a block of a list, with values in place of its capitalized words."""
-        script = block(name)
+    def follow(self, script, **words):
+        """Run commands of a list, with values in place of its capitalized words."""
         for word, value in words.items():
             script = re.sub(rf"\$?\b{word}\b" if word.isupper() else word, str(value), script)
         return run_script(f"export REWIND_SERVERS={self.cluster.url}\n{script}", self.folder)
@@ -118,13 +118,11 @@ class Shop:
             return dict(database.execute("SELECT * FROM totals_1"))
 
 
-def steps_of(page, heading):
-    """Return the names of the blocks in a section, which must have one list that stops first and starts late."""
-    section = (ROOT / "docs/operate" / page).read_text("utf-8").partition(f"## {heading}\n")[2].partition("\n## ")[0]
-    numbers = [int(each) for each in re.findall(r"^(\d+)\. ", section, re.MULTILINE)]
-    assert numbers == list(range(1, len(numbers) + 1))
-    assert re.search(r"1\. ..Stop the applications.*-rebuild.*Start the app", section, re.DOTALL)
-    return re.findall(r"<!-- block: (\S+) -->", section)
+def blocks_of(procedure):
+    """Return the names of a procedure's blocks. It must stop the applications first, and start them late."""
+    steps = steps_of(procedure)
+    assert re.match(r"Stop the applications.*Rebuild.*Start the app", " ".join(title for title, _ in steps))
+    return [name for _, names in steps for name in names]
 
 
 def test_the_list_of_a_recovery_loses_no_reaction_and_repeats_no_charge(make_cluster, tmp_path, monkeypatch):
@@ -142,18 +140,18 @@ def test_the_list_of_a_recovery_loses_no_reaction_and_repeats_no_charge(make_clu
     for node in lost:
         shutil.rmtree(node.directory)
 
-    for name in steps_of("recovery.md", "A majority of the disks is gone"):
+    for name in blocks_of("recovery"):
         if name in ("recovery-inspect", "recovery-lost-majority"):
             for node in cluster.nodes if "majority" in name else [survivor]:
-                shop.follow(name, ID=old_id, **{"/var/lib/rewind": node.directory})
-        elif name == "recovery-servers":
+                shop.follow(block(name), ID=old_id, **{"/var/lib/rewind": node.directory})
+        elif name == "recovery-newer-backup":  # There is none.
             assert command("--servers", cluster.serve().servers, "confirm", "old-backup").code == 0
-        elif name == "recovery-finish":
+        elif name == "checklist-finish":
             shop.start_and_check()
             assert command("--servers", cluster.servers, "confirm", "applications", "backup").code == 0
-            assert "complete" in shop.follow(name, ID=old_id)
-        elif name != "recovery-newer-backup":
-            shop.follow(name, NAME="booking", SINCE=since)
+            assert "complete" in shop.follow(last_command("recovery"), ID=old_id)
+        elif name != "restore-renew":  # This cluster has no key, and so no users.
+            shop.follow(block(name), NAME="booking", SINCE=since)
 
     assert not shop.has_bug
 
@@ -169,15 +167,15 @@ def test_the_list_of_a_restore_loses_no_reaction_and_repeats_no_charge(make_clus
     cluster.stop()
     shutil.rmtree(node.directory)
 
-    for name in steps_of("restore.md", "On machines"):
+    for name in blocks_of("restore"):
         if name == "restore-machines":  # The block needs root and an installation.
             subprocess.run([*PROGRAM, "restore", backups, "--until", restored, *cluster._flags(node)], check=True)
             cluster.serve()
-        elif name == "restore-finish":
+        elif name == "checklist-finish":
             shop.start_and_check()
             assert command(*backup).code == command("--servers", cluster.servers, "confirm", "applications").code == 0
-            assert "complete" in shop.follow(name, ID=old_id, TIME=restored)
-        elif name not in ("restore-servers", "restore-renew"):  # This cluster has no key, and so no users.
-            shop.follow(name, NAME="booking", SINCE=since, OLD=cluster.servers, ID=old_id)
+            assert "complete" in shop.follow(last_command("restore"), ID=old_id, TIME=restored)
+        elif name != "restore-renew":  # This cluster has no key, and so no users.
+            shop.follow(block(name), NAME="booking", SINCE=since, OLD=cluster.servers, ID=old_id)
 
     assert not shop.has_bug

@@ -1,4 +1,4 @@
-"""The conversions of `docs/operate/instances.md` on real nodes. The test does the work of systemd."""
+"""The conversions of `deploy/systemd/README.md` on real nodes. The test does the work of systemd."""
 
 import json
 

@@ -13,7 +13,8 @@ from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
-from manual import ROOT, block
+from manual import block
+from procedures import SECTIONS, last_command, steps_of
 from real_nodes.cluster import WAIT_MAX_S
 from real_nodes.keyed_cluster import KeyedCluster, command, key_command
 from real_nodes.shell import run_script
@@ -24,12 +25,6 @@ from rewind_node.cli import execute
 
 pytestmark = pytest.mark.processes
 
-SECTIONS = {
-    "restore": ("restore.md", "On machines"),
-    "switch": ("standby.md", "Switching to a standby"),
-    "split": ("more-partitions.md", "On the same machines"),
-    "recovery": ("recovery.md", "A majority of the disks is gone"),
-}
 # The beginning of a step's title, and what the last command must say without that step. None: the result is right.
 NAMED = {
     "Stop the applications and the old nodes": "missing: old-nodes",
@@ -48,6 +43,7 @@ NAMED = {
     "Add the backup": "missing: old-backup",
     "Start the n": "missing: nodes",
     "Check the old nodes": "missing: old-nodes",
+    "Rule out a newer backup": None,  # It asks for nothing once the backup was added.
     "Repeat the revocations": "missing: deletions",
     "Confirm each retention": "missing: status: the recovery has paused the retention of context default",
     "Update the users' files": "missing: applications",
@@ -56,18 +52,8 @@ NAMED = {
     "Start the applications": "missing: applications",
     "Take a backup": "missing: backup",
     "Start the standbys over": "missing: standbys",
-    "Start any other standbys": "missing: standbys",
 }
 EVENT = rewind.NewEvent("Placed", b"{}")
-
-
-def steps_of(procedure):
-    """Return the title and the names of the blocks of each step."""
-    page, heading = SECTIONS[procedure]
-    section = re.split(r"\n#+ ", (ROOT / "docs/operate" / page).read_text("utf-8").partition(f"# {heading}\n")[2])[0]
-    steps = re.findall(r"^\d+\. \*\*(.+?)\.?\*\*(.*?)(?=^\S|\Z)", section, re.MULTILINE | re.DOTALL)
-    assert len(steps) == len(re.findall(r"^\d+\. ", section, re.MULTILINE))
-    return [(title, re.findall(r"<!-- block: (\S+) -->", text)) for title, text in steps]
 
 
 def by_title(table, title):
@@ -220,7 +206,7 @@ class Operator:
             self.run(f"{line} --yes")
 
     def _start_applications(self):
-        cluster = self._applications_use if self.procedure == "restore" else self.new
+        cluster = self._applications_use
         if self._runs(cluster):
             store = self._stack.enter_context(rewind.connect(cluster.url, credentials=cluster.key, timeout=WAIT_MAX_S))
             group = self._stack.enter_context(store.group("booking", after=None))
@@ -236,16 +222,17 @@ class Operator:
     [(procedure, title) for procedure in SECTIONS for title in ["", *(each for each, _ in steps_of(procedure)[:-1])]],
 )
 def test_without_a_step_the_result_is_right_or_the_last_command_names_it(procedure, left_out, template, tmp_path):
-    *steps, (_, last) = steps_of(procedure)
+    steps = steps_of(procedure)[:-1]
     with ExitStack() as stack:
         operator = Operator(procedure, template, tmp_path, stack)
         for title, blocks in steps:
             if title != left_out:
                 operator.do(title, blocks)
 
-        output = operator.run(block(*last))
+        output = operator.run(last_command(procedure))
 
-        if named := left_out and by_title(NAMED, left_out):
+        is_needless = left_out == "Update the users' files" and operator.new is operator.old
+        if named := left_out and not is_needless and by_title(NAMED, left_out):
             assert re.search(named, output), output
             assert output.endswith("failed")
         else:

@@ -1,4 +1,4 @@
-"""The commands of `docs/operate/more-partitions.md` that move all events to another cluster, run as written."""
+"""The commands of `docs/operate/copying.md` that move all events to another cluster, run as written."""
 
 from collections.abc import Iterator
 from contextlib import suppress

@@ -21,7 +21,7 @@ from chaos.nodes import ChaosNode
 from chaos.placement import Status
 from rewind_node.exits import RemovedNodeError
 
-DELAY_S = 10.0  # as docs/operate/health.md states it
+DELAY_S = 10.0  # as docs/operate/monitoring.md states it
 POLL_S = 0.5
 FRESH_S = 2.0  # an older answer proves nothing about a node's progress
 

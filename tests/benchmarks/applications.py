@@ -31,7 +31,7 @@ from shops.with_eventsourcing import EventsourcingShop
 from shops.with_rewind import RewindShop
 from stores.postgresql_servers import EncryptedPostgresqlServers, PostgresqlServers
 from stores.rewind_servers import EncryptedRewindServers, RewindServers
-from tables import OUTPUT, cell, conditions, publish
+from tables import OUTPUT, cell, conditions, publish, rounded
 
 from rewind.app.commands.cache import LEASE_S
 from rewind.bench.fleet import BenchError
@@ -201,6 +201,19 @@ def _row(title: str, found: Figures) -> list[str]:
     return [title, *map(cell, found.values()), *map(cell, ratios)]
 
 
+def _summary(figures: dict[str, Figures]) -> list[list[str]]:
+    """Return the manual's table, which has only medians."""
+    rows = [["", "`rewind.app`", "`eventsourcing` on PostgreSQL"]]
+    for name in filter(figures.__contains__, SUMMARY):
+        rows.append(
+            [
+                WORKLOADS[name][0],
+                *(rounded(statistics.median(figures[name][side])) for side in ("rewind", "eventsourcing")),
+            ]
+        )
+    return rows
+
+
 def _names(_context: click.Context, _parameter: click.Parameter, value: str) -> list[str]:
     names = value.split(",") if value else []
     if unknown := set(names) - WORKLOADS.keys():
@@ -219,19 +232,19 @@ def main(rounds: int, size: int, workloads: list[str], encrypted: list[str], out
     if not workloads and not encrypted:
         raise click.UsageError("name a workload in --workloads or --encrypted")
     sides = "`rewind.app`", "with `speculative`", "`eventsourcing` on PostgreSQL"
-    summary, table = ([["", *sides, "ratio", "ratio with `speculative`"]] for _ in range(2))
+    table = [["", *sides, "ratio", "ratio with `speculative`"]]
     figures = {}
     with exit_on_error("applications"):
         for names, suffix in (workloads, ""), (encrypted, ", encrypted"):
             for name, found in (measure(names, rounds, size, is_encrypted=bool(suffix)) if names else {}).items():
                 figures[name + suffix] = found
-                (summary if name + suffix in SUMMARY else table).append(_row(WORKLOADS[name][0] + suffix, found))
+                table.append(_row(WORKLOADS[name][0] + suffix, found))
     versions = [
         PostgresqlServers().versions().partition(",")[0],
         *(f"{each} {version(each)}" for each in ("eventsourcing", "psycopg")),
     ]
     method = conditions(f"{rounds} rounds", ", ".join(versions))
-    publish("applications", {"summary": summary, "results": table, "conditions": method}, figures, output)
+    publish("applications", {"summary": _summary(figures), "results": table, "conditions": method}, figures, output)
 
 
 if __name__ == "__main__":

@@ -198,6 +198,22 @@ def measure(
     return [[*head, "relative to 3 nodes", COST, BUSY], *rows], found
 
 
+def summary_of(found: Mapping[str, Mapping[str, Mapping[int, Rounds]]], nodes: int) -> Table:
+    """Return the manual's table: by series and load, the median rate of one size relative to that of three nodes."""
+    head = [f"{nodes} nodes relative to {NODES}", *(f"{load.name} appends" for load in LOADS)]
+    rows = [
+        [
+            series,
+            *(
+                rounded(median(each[nodes][RATE] / each[NODES][RATE] for each in by_size[nodes]))
+                for by_size in loads.values()
+            ),
+        ]
+        for series, loads in found.items()
+    ]
+    return [head, *rows]
+
+
 def _series(_context: click.Context, _parameter: click.Parameter, value: str) -> list[str]:
     if not set(names := value.split(",")) <= set(SERIES):
         raise click.BadParameter(f"{value!r}: there are {', '.join(SERIES)}")
@@ -239,6 +255,7 @@ def main(
         found = {name: measure(name, nodes, rounds, seconds, quotas, quota) for name in series}
         sizes = f"{rounds} rounds of {seconds:g} s, {quota:g} cores a node"
         blocks: dict[str, Table | str] = {name: table for name, (table, _) in found.items()}
+        blocks["summary"] = summary_of({name: figures for name, (_, figures) in found.items()}, max(nodes))
         blocks["conditions"] = conditions(sizes, load=load)
         publish("scale_out", blocks, {name: figures for name, (_, figures) in found.items()}, output)
 

@@ -203,15 +203,12 @@ def _row(title: str, found: Figures) -> list[str]:
 
 def _summary(figures: dict[str, Figures]) -> list[list[str]]:
     """Return the manual's table, which has only medians."""
-    rows = [["", "`rewind.app`", "`eventsourcing` on PostgreSQL"]]
-    for name in filter(figures.__contains__, SUMMARY):
-        rows.append(
-            [
-                WORKLOADS[name][0],
-                *(rounded(statistics.median(figures[name][side])) for side in ("rewind", "eventsourcing")),
-            ]
-        )
-    return rows
+    medians = (
+        [WORKLOADS[name][0], *(rounded(statistics.median(figures[name][side])) for side in ("rewind", "eventsourcing"))]
+        for name in SUMMARY
+        if name in figures
+    )
+    return [["", "`rewind.app`", "`eventsourcing` on PostgreSQL"], *medians]
 
 
 def _names(_context: click.Context, _parameter: click.Parameter, value: str) -> list[str]:

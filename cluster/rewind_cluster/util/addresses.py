@@ -27,6 +27,11 @@ def split(address: str, port_min: int = 1) -> tuple[str, int]:
     return host, int(port)
 
 
+def without_needless_brackets(address: str) -> str:
+    """Return `[10.0.0.7]:7070` as `10.0.0.7:7070`. A template such as `[$POD_IP]:7070` must fit both IP versions."""
+    return re.sub(r"\A\[([^:\[\]]+)\](?=:)", r"\1", address)
+
+
 def listening(address: str) -> str:
     """Return the canonical form of a listen address, or raise `ValueError`."""
     host, port = split(address)

@@ -1,6 +1,7 @@
 """The probe and the metrics that workers serve with `listen`."""
 
 import asyncio
+import gc
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
@@ -16,6 +17,8 @@ import rewind
 from rewind import InvalidArgument
 from rewind.app import AsyncEffects, AsyncWorkers, Effects, Memory, Projection, ProjectionFailed, Workers
 from rewind.app.base.health_server import CONNECTIONS_MAX
+from rewind.app.base.runtimes import Asyncio
+from rewind_node.testing import MemoryCluster
 
 HOST = "127.0.0.77"  # No connection of another test takes a port of this address.
 
@@ -137,3 +140,25 @@ def test_workers_of_asyncio_answer_and_fail_the_probe_while_their_loop_is_blocke
     asyncio.run(run())
     with pytest.raises(ConnectionRefusedError):
         get(address, "/livez")
+
+
+def test_a_cancelled_search_for_silent_partitions_leaves_no_errors_for_asyncio_to_log():
+    """A scrape in an outage cancels it, when another worker's lag fails first."""
+    unhandled = []
+
+    async def run(cluster):
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: unhandled.append(context["message"]))
+        async with rewind.connect_async(cluster.url) as own:
+            await own.version("s")
+            with cluster.unavailable():
+                search = asyncio.create_task(Asyncio(own).silent_partitions(50_000))
+                await asyncio.sleep(0)
+                search.cancel()
+                assert await Asyncio(own).silent_partitions(100_000) == [1, 2]  # It outlasts the first one's requests.
+        del search
+        gc.collect()
+
+    with MemoryCluster(partitions=2) as cluster:
+        asyncio.run(run(cluster))
+
+    assert unhandled == []

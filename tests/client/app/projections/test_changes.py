@@ -51,6 +51,12 @@ def test_a_read_model_that_stays_behind_raises_instead_of_showing_old_rows(store
         next(view.changes(timeout=0.2))
 
 
+@pytest.mark.parametrize("idle", [-1, "15", float("inf")])
+def test_a_wrong_idle_time_is_refused_by_its_name_before_the_first_step(store, idle):
+    with Projection(store, "v", CODEC, Memory(list), note) as view, pytest.raises(rewind.InvalidArgument, match="idle"):
+        next(view.changes(idle=idle))
+
+
 def test_asyncio_has_the_same_steps(store, url):
     async def run():
         model = Memory(list)

@@ -69,6 +69,17 @@ def test_the_probe_fails_once_a_worker_has_ended(store):
         until(lambda: get(address, "/livez")[0] == 503)
 
 
+def test_the_probe_does_not_claim_that_a_starting_worker_has_ended(store, monkeypatch):
+    address, projection, answers = free(), view(store), []
+
+    async def check():
+        answers.append(get(address, "/livez"))
+
+    monkeypatch.setattr(projection._runner, "check", check)
+    with Workers(projection, listen=address):
+        assert answers == [(503, "a worker is still starting, or has ended; see the log\n")]
+
+
 def test_a_scrape_that_waits_and_fails_neither_holds_up_the_probe_nor_shows_the_error(store, monkeypatch):
     address, is_asked, may_fail = free(), Event(), Event()
 

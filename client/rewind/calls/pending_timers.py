@@ -4,6 +4,8 @@ Nodes have no index of a stream's types. They can filter a range of the partitio
 of that range. Any other stream is read. The events that the truncation keeps are searched only after a timer was found.
 """
 
+from collections.abc import Iterable
+
 from rewind.calls.steps import Steps
 from rewind.core.base.request_types import FRESH, ContextRange, StreamChunk, read_chunk, read_range
 from rewind.core.base.rows import Filter
@@ -20,13 +22,20 @@ def find_cancelled_timers(origin: Origin, chunk: StreamChunk, last: Event, timeo
     Each request gets `timeout_us`.
     """
     search = _Search(origin, last, timeout_us)
-    first = yield from search.event_at(chunk.first_version)
-    listing = yield from search.last_listing(first or last, last)
+    if any(event.version == chunk.first_version for event in chunk.events):  # It has all events to be deleted.
+        listing = _last_listing(event for event in chunk.events if chunk.first_version <= event.version <= last.version)
+    else:
+        first = yield from search.event_at(chunk.first_version)
+        listing = yield from search.last_listing(first or last, last)
     if listing is None or listing.data in (b"", b"{}"):
         return None
     newest = yield from search.event_at(None)
     later = yield from search.last_listing(last, newest or last)
     return None if later and later.version > last.version else listing
+
+
+def _last_listing(events: Iterable[Event]) -> Event | None:
+    return max((event for event in events if event.type == TIMERS_TYPE), key=lambda event: event.version, default=None)
 
 
 class _Search:
@@ -51,8 +60,8 @@ class _Search:
         while version >= lowest:
             if not (events := (yield from self._read_back(version, min(CHUNK_EVENTS_MAX, version - lowest + 1)))):
                 break
-            if listings := [event for event in events if event.type == TIMERS_TYPE and event.version >= lowest]:
-                return max(listings, key=lambda event: event.version)
+            if listing := _last_listing(event for event in events if event.version >= lowest):
+                return listing
             version = min(event.version for event in events) - 1
         return None
 
@@ -64,8 +73,8 @@ class _Search:
                 after=position, count_max=position - lowest + 1, bytes_max=CHUNK_BYTES_TARGET, reverse=True,
             )  # fmt: skip
             own = [each for each in found.rows.events() if each.stream == self._stream]
-            if listings := [each for each in own if lowest <= each.position <= highest]:
-                return max(listings, key=lambda event: event.version)
+            if listing := _last_listing(each for each in own if lowest <= each.position <= highest):
+                return listing
             if found.through >= position:  # The rest has expired meanwhile.
                 break
             position = found.through

@@ -13,7 +13,7 @@ from rewind import InvalidArgument
 from rewind.app import AsyncCommands, AsyncTimers, Timer, Timers
 from rewind.app.base.runtimes import Blocking
 from rewind.app.timers import timer_renewal
-from rewind.calls import pending_timers
+from rewind.calls import deleting, pending_timers
 from rewind_node.core import retention
 from rewind_node.testing import MemoryCluster
 
@@ -121,10 +121,11 @@ def test_renewals_that_would_fill_max_events_wait_until_that_is_raised(store, pu
     assert listings(store) == 24
 
 
-@pytest.mark.parametrize("positions_max", [0, 1000], ids=["stream", "partition"])
+@pytest.mark.parametrize("limits", [(1, 0), (1, 1000), (100, 0)], ids=["stream", "partition", "first read"])
 @pytest.mark.parametrize(("remedy", "fired"), [(Timer.keep(), 1), (Timer.cancel("t"), 0), (None, 0)])
-def test_a_truncation_cancels_no_timer_unless_it_is_forced(store, put, monkeypatch, positions_max, remedy, fired):
-    monkeypatch.setattr(pending_timers, "FILTERED_POSITIONS_MAX", positions_max)
+def test_a_truncation_cancels_no_timer_unless_it_is_forced(store, put, monkeypatch, limits, remedy, fired):
+    monkeypatch.setattr(deleting, "FIRST_READ_EVENTS_MAX", limits[0])
+    monkeypatch.setattr(pending_timers, "FILTERED_POSITIONS_MAX", limits[1])
     monkeypatch.setattr(pending_timers, "CHUNK_EVENTS_MAX", 2)
     put("{k}s", Added(1))
     put("{k}s", Timer("t", AT), Added(2))
@@ -142,7 +143,8 @@ def test_a_truncation_cancels_no_timer_unless_it_is_forced(store, put, monkeypat
     assert timers_on(store).fire_due(AT) == fired
 
 
-def test_a_truncation_receives_none_of_the_events_of_a_long_stream(store, monkeypatch):
+@pytest.mark.parametrize(("before", "versions"), [(2000, [1]), (100, [])])
+def test_the_search_for_timers_reads_one_event_or_none(store, monkeypatch, before, versions):
     def counting(search, *arguments, read_back=pending_timers._Search._read_back):
         events = yield from read_back(search, *arguments)
         received.extend(events)
@@ -153,6 +155,6 @@ def test_a_truncation_receives_none_of_the_events_of_a_long_stream(store, monkey
         append(store, "s", *range(100))
     monkeypatch.setattr(pending_timers._Search, "_read_back", counting)
 
-    store.truncate_stream("s", before=2000)
+    store.truncate_stream("s", before=before)
 
-    assert [event.version for event in received] == [1]
+    assert [event.version for event in received] == versions

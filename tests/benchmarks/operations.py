@@ -22,16 +22,7 @@ import click
 from own_cluster import MEGABYTE, check_disk_space
 from programs import exit_on_error, say
 from stores.large import many_streams
-from stores.large.many_streams import (
-    COHORT,
-    DAMAGED,
-    ERASED,
-    FORGOTTEN,
-    MARKED,
-    Filled,
-    address,
-    partition_of,
-)
+from stores.large.many_streams import COHORT, DAMAGED, ERASED, FORGOTTEN, MARKED, Filled, address, partition_of
 from stores.large.operated_cluster import EVENT, STEADY_PREFIX, Cost, OperatedCluster, SteadyWriter
 from stores.large.subjects import COLUMNS
 from stores.postgresql_servers import SCHEMA, STANDBYS, PostgresqlServers

@@ -69,6 +69,14 @@ def test_the_probe_fails_once_a_worker_has_ended(store):
         until(lambda: get(address, "/livez")[0] == 503)
 
 
+def test_a_probe_with_head_gets_the_status_without_a_body(store):
+    address = free()
+    with Workers(view(store), listen=address), socket.create_connection(address, 30) as connection:
+        connection.sendall(b"HEAD /livez HTTP/1.1\r\n\r\n")
+        head, _, body = connection.makefile("rb").read().partition(b"\r\n\r\n")
+    assert (head.split()[1], body) == (b"200", b"")
+
+
 def test_the_probe_does_not_claim_that_a_starting_worker_has_ended(store, monkeypatch):
     address, projection, answers = free(), view(store), []
 

@@ -16,15 +16,7 @@ from rewind.aio import (
 from rewind.aio.group import Verdict
 from rewind.aio.store import Connecting
 from rewind.arguments import Consistency
-from rewind.blocking import (
-    ContextReader,
-    Delivery,
-    EventReader,
-    Group,
-    Store,
-    Subscription,
-    connect,
-)
+from rewind.blocking import ContextReader, Delivery, EventReader, Group, Store, Subscription, connect
 from rewind.calls.calls import After, EventsArgument, PartArgument
 from rewind.calls.group_admin import Chosen
 from rewind.core.feed import NOW, Now

@@ -27,10 +27,7 @@ from rewind_node.exits import UsageError
 from rewind_node.network.transport import Transport
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.errors import StorageFailedError, UnknownFormatError
-from rewind_node.storage.base.formats import (
-    NEWEST_FORMAT,
-    WHOLE_ENTRIES_FORMAT,
-)
+from rewind_node.storage.base.formats import NEWEST_FORMAT, WHOLE_ENTRIES_FORMAT
 from rewind_node.storage.data_directory import check_format, read_format
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.index.stream_blocks import ROW, Block, pack_block

@@ -7,9 +7,7 @@ from pathlib import Path
 import pytest
 from real_nodes.program import RealProgram, flags_of
 
-from rewind_node.storage.base.formats import (
-    NEWEST_FORMAT,
-)
+from rewind_node.storage.base.formats import NEWEST_FORMAT
 from rewind_node.storage.data_directory import SHARD, init_or_check_format
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.tools.local.demo import free_port_base

@@ -16,17 +16,7 @@ from waiting import until
 
 import rewind
 from rewind import InvalidArgument
-from rewind.app import (
-    AsyncCommands,
-    AsyncReactor,
-    AsyncTimers,
-    Effects,
-    Reactor,
-    Timer,
-    Timers,
-    settle,
-    settle_async,
-)
+from rewind.app import AsyncCommands, AsyncReactor, AsyncTimers, Effects, Reactor, Timer, Timers, settle, settle_async
 
 DAY = timedelta(days=1)
 TICKS = 10

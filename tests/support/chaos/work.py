@@ -16,16 +16,7 @@ from histories.recording import append_done, part_of, scanned_event, seen_event
 
 from chaos.journal import Journal, fields_of
 from chaos.shells import Shell, origin_of, partitions_of
-from chaos.workload_data import (
-    CONTEXTS,
-    FILTERS,
-    HOT,
-    ORDERED_CONTEXT,
-    PADDINGS,
-    hot_stream,
-    new_event,
-    together,
-)
+from chaos.workload_data import CONTEXTS, FILTERS, HOT, ORDERED_CONTEXT, PADDINGS, hot_stream, new_event, together
 from rewind import (
     ANY,
     AppendResult,

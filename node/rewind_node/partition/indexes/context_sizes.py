@@ -22,9 +22,7 @@ from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.damaged_keys import scan_verified
-from rewind_node.storage.base.formats import (
-    CONTEXT_USAGE_FORMAT,
-)
+from rewind_node.storage.base.formats import CONTEXT_USAGE_FORMAT
 from rewind_node.storage.log.store import Store
 
 SLICE_ENTRIES, SLICE_BYTES = 256, 256 * 1024  # Verifying this much takes about a millisecond.

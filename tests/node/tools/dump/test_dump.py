@@ -16,9 +16,7 @@ from rewind_cluster.columns import Events, pack_events
 from rewind_cluster.entry import HEADER_BYTES, Entry, EntryKind
 from rewind_cluster.records import Marking, RecordBatch, RecordKind, Refusal, pack_record, pack_refusal, pack_run
 from rewind_node.storage.base.errors import DataDirectoryInUseError, StorageFailedError, UnknownFormatError
-from rewind_node.storage.base.formats import (
-    NEWEST_FORMAT,
-)
+from rewind_node.storage.base.formats import NEWEST_FORMAT
 from rewind_node.storage.base.layout import CONTEXT_KEY, INDEX_TABLES, format_row
 from rewind_node.storage.data_directory import DataDirectory, init_or_check_format
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine

@@ -258,6 +258,48 @@ def test_an_id_stays_unless_it_is_named_so_a_repeated_command_stores_nothing(sto
     assert (event.id.int, event.metadata, event.erased) == (0, {"user": {}}, False)
 
 
+def untyped(data):
+    return from_ordered(data)
+
+
+@pytest.mark.parametrize(
+    ("convert", "listed", "is_erased"),
+    [
+        (from_ordered, {"buyer": "customer"}, True),
+        (from_ordered, {}, True),
+        (untyped, {"buyer": "customer"}, True),
+        (untyped, {}, False),  # It may be of a class that keeps its metadata.
+    ],
+)
+def test_an_old_event_loses_the_metadata_and_the_id_that_its_class_lists(store, convert, listed, is_erased):
+    for stream, customer in ("a", 7), ("b", 8):
+        write(store, stream, NewEvent("Ordered", b'{"id":%d}' % customer, metadata={"ip": stream, "shop": "x"}))
+    personal = {Placed: {"$metadata.ip": "customer", "$id": "customer"}, "Ordered": listed}
+
+    commands(store, codec_with(personal, old={"Ordered": convert})).forget("customer:7")
+
+    theirs, other = next(store.read("a")), next(store.read("b"))
+    assert (theirs.metadata, theirs.id.int == 0) == ({"shop": "x"} | ({} if is_erased else {"ip": "a"}), is_erased)
+    assert (other.metadata["ip"], other.id.int == 0) == ("b", False)
+
+
+def test_an_old_event_whose_classes_disagree_about_its_metadata_must_list_it(store):
+    def split(data) -> list[Placed | Sent]:
+        return [Placed(data["id"]), Sent(data["id"], 8)]
+
+    def forget(listed):
+        personal = {Placed: {"$metadata.ip": "customer"}, Sent: {"$metadata.ip": "recipient"}, "Ordered": listed}
+        commands(store, codec_with(personal, old={"Ordered": split})).forget("customer:7")
+
+    write(store, "a", NewEvent("Ordered", b'{"id":7}', metadata={"ip": "x"}))
+    with pytest.raises(InvalidArgument, match=r"give '\$metadata.ip' different owners: list it under 'Ordered'"):
+        forget({})
+    assert next(store.read("a")).metadata == {"ip": "x"}
+
+    forget({"$metadata.ip": "customer"})
+    assert not next(store.read("a")).metadata
+
+
 def test_copies_made_meanwhile_are_erased_and_only_new_data_makes_it_give_up(store, monkeypatch):
     erase, copies, later = store.erase_fields, [Shipped("Elm")], Shipped()
 

@@ -49,7 +49,9 @@ class Provenances:
     """The provenances of one decision's events, of which `types` has the stored names.
 
     After a restore, the decision may be another, as when it pays a queue that has changed. So events of one type are
-    told apart by their content, without its times, and only then by their order.
+    told apart by their content, without its times, and only then by their order. The only event of its type keeps
+    its provenance whatever its content, because a repeated invoice may have another amount or a random ID. No rule also
+    keeps an event's provenance when it becomes the only one, or stops being that.
     """
 
     def __init__(self, cause: str, types: Iterable[str]) -> None:

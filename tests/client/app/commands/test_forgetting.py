@@ -262,16 +262,9 @@ def untyped(data):
     return from_ordered(data)
 
 
-@pytest.mark.parametrize(
-    ("convert", "listed", "is_erased"),
-    [
-        (from_ordered, {"buyer": "customer"}, True),
-        (from_ordered, {}, True),
-        (untyped, {"buyer": "customer"}, True),
-        (untyped, {}, False),  # It may be of a class that keeps its metadata.
-    ],
-)
-def test_an_old_event_loses_the_metadata_and_the_id_that_its_class_lists(store, convert, listed, is_erased):
+@pytest.mark.parametrize("listed", [{"buyer": "customer"}, {}])
+@pytest.mark.parametrize("convert", [from_ordered, untyped])
+def test_an_old_event_loses_the_metadata_and_the_id_that_its_class_lists(store, convert, listed):
     for stream, customer in ("a", 7), ("b", 8):
         write(store, stream, NewEvent("Ordered", b'{"id":%d}' % customer, metadata={"ip": stream, "shop": "x"}))
     personal = {Placed: {"$metadata.ip": "customer", "$id": "customer"}, "Ordered": listed}
@@ -279,24 +272,38 @@ def test_an_old_event_loses_the_metadata_and_the_id_that_its_class_lists(store, 
     commands(store, codec_with(personal, old={"Ordered": convert})).forget("customer:7")
 
     theirs, other = next(store.read("a")), next(store.read("b"))
-    assert (theirs.metadata, theirs.id.int == 0) == ({"shop": "x"} | ({} if is_erased else {"ip": "a"}), is_erased)
+    assert (theirs.metadata, theirs.id.int == 0) == ({"shop": "x"}, True)
     assert (other.metadata["ip"], other.id.int == 0) == ("b", False)
 
 
-def test_an_old_event_whose_classes_disagree_about_its_metadata_must_list_it(store):
+def test_an_old_event_keeps_the_metadata_and_the_id_that_only_another_class_lists(store):
+    write(store, "a", NewEvent("Ordered", b'{"id":7,"customer":7,"buyer":"Ada"}', metadata={"ip": "x"}))
+    personal = {Placed: {"$metadata.ip": "customer", "$id": "customer"}, "Ordered": {"buyer": "customer"}}
+    codec = Codec(
+        Placed | Referred, tags={"customer": "customer"}, personal=personal, old={"Ordered": lambda _: Referred(7)}
+    )
+
+    commands(store, codec).forget("customer:7")
+
+    event = next(store.read("a"))
+    assert (b"Ada" in event.data, event.metadata, event.id.int == 0) == (False, {"ip": "x"}, False)
+
+
+@pytest.mark.parametrize(("owner", "person"), [("customer", "customer:7"), ("recipient", "customer:8")])
+def test_an_old_event_whose_classes_disagree_about_its_metadata_must_list_it(store, owner, person):
     def split(data) -> list[Placed | Sent]:
-        return [Placed(data["id"]), Sent(data["id"], 8)]
+        return [Placed(data["id"]), Sent(data["id"], data["to"])]
 
     def forget(listed):
         personal = {Placed: {"$metadata.ip": "customer"}, Sent: {"$metadata.ip": "recipient"}, "Ordered": listed}
-        commands(store, codec_with(personal, old={"Ordered": split})).forget("customer:7")
+        commands(store, codec_with(personal, old={"Ordered": split})).forget(person)
 
-    write(store, "a", NewEvent("Ordered", b'{"id":7}', metadata={"ip": "x"}))
+    write(store, "a", NewEvent("Ordered", b'{"id":7,"to":8}', metadata={"ip": "x"}))
     with pytest.raises(InvalidArgument, match=r"give '\$metadata.ip' different owners: list it under 'Ordered'"):
         forget({})
     assert next(store.read("a")).metadata == {"ip": "x"}
 
-    forget({"$metadata.ip": "customer"})
+    forget({"$metadata.ip": owner})
     assert not next(store.read("a")).metadata
 
 

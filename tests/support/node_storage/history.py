@@ -38,8 +38,9 @@ class History:
         self._streams = STREAMS
         self.padding = b""  # The data of each new event ends with this.
         fork_points = (ForkPoint(0, NO_DIGEST, 0, 1, (0,)),) * len(self.logs)
+        until = ((self.now_us + 1) << COUNTER_BITS) - 1
         lineage = (
-            [Lineage((Ancestor(source.cluster_id, 0, (0,) * len(self.logs)),), fork_points, 0, 1, (), (b"",))]
+            [Lineage((Ancestor(source.cluster_id, until, (0,) * len(self.logs)),), fork_points, 0, 1, (), (b"",))]
             if source
             else []
         )

@@ -241,13 +241,17 @@ def test_without_a_step_the_result_is_right_or_the_last_command_names_it(procedu
             assert operator.stored_streams() == operator.streams
 
 
-@pytest.mark.parametrize("addresses", ["{new},{old}", "{new} {old}", "127.0.0.1:70700", ""])
+@pytest.mark.parametrize("addresses", ["{new},{old}", "{new} {old}", "{keyless}", "127.0.0.1:70700", ""])
 def test_a_restore_confirms_nothing_if_an_old_node_runs_or_its_address_is_wrong(addresses, template, tmp_path):
     with ExitStack() as stack:
         operator = Operator("restore", template, tmp_path, stack)
         for title, blocks in takewhile(lambda step: step[0] != "Check the old nodes", steps_of("restore")[1:]):
             operator.do(title, blocks)
-        listed = addresses.format(new=operator.new.servers, old=operator.old.servers)
+        keyless = stack.enter_context(KeyedCluster(Operator._folder(tmp_path / "keyless"), nodes=1))
+        if "keyless" in addresses:
+            keyless.more = []
+            keyless.serve()
+        listed = addresses.format(new=operator.new.servers, old=operator.old.servers, keyless=keyless.servers)
 
         operator.run(f"OLD='{listed}'\n" + block("restore-old-nodes"))
 

@@ -8,9 +8,7 @@ install_packages() {
 
 need_packages_for_quick_tier() {
     local missing=()
-    command -v python3 >/dev/null || missing+=(python3)
-    python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
-    command -v /usr/bin/python3-config >/dev/null || missing+=(python3-dev) # headers, for the native module
+    test -x /usr/bin/python3 || missing+=(python3) # for the last release
     command -v gcc >/dev/null || missing+=(gcc libc6-dev)
     command -v git >/dev/null || missing+=(git) # for the source of the last release
     command -v nsenter >/dev/null && command -v setpriv >/dev/null || missing+=(util-linux)

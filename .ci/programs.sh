@@ -8,13 +8,22 @@ from_conda_forge() {
     PATH="$programs/${1%=*}/bin:$PATH"
 }
 
+# Puts `pythonVERSION` on the PATH, with its headers. The other programs of that package must not hide the machine's.
+need_python() {
+    ! "python$1" -c 'import ensurepip, os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")' 2>/dev/null || return 0
+    (programs=$programs/$1 && from_conda_forge "python=$1")
+    mkdir -p "$programs/$1/bin"
+    ln -sf "$programs/$1/python/bin/python$1" "$programs/$1/bin/"
+    PATH=$programs/$1/bin:$PATH
+}
+
 need_helm() {
     command -v helm >/dev/null || from_conda_forge kubernetes-helm=4
 }
 
 need_node() {
-    command -v npm >/dev/null && node -e 'process.exit(+(parseInt(process.versions.node) < 20))' ||
-        from_conda_forge nodejs=20
+    command -v npm >/dev/null && node -e 'process.exit(+(parseInt(process.versions.node) < 26))' ||
+        from_conda_forge nodejs=26
 }
 
 # For the examples in other languages. Their test turns the toolchains' telemetry and downloads off.

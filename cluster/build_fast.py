@@ -22,7 +22,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 PACKAGE = "rewind_cluster/fast"
 SOURCES = Path(__file__).parent / PACKAGE
 LIBRARY = f"_fast{sysconfig.get_config_var('EXT_SUFFIX')}"
-NEEDS = "it needs a C compiler and Python's headers (Debian: gcc libc6-dev python3-dev)"
+NEEDS = "it needs a C compiler (Debian: gcc libc6-dev) and Python's headers"
 
 
 class NotBuiltError(Exception):

@@ -3,7 +3,6 @@
 In parallel runs (`pytest -n`) each worker has its own network namespace, so that ports never collide.
 """
 
-import ctypes
 import fcntl
 import gc
 import os
@@ -11,7 +10,7 @@ import signal
 import socket
 import struct
 from collections.abc import Generator, Iterator
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
 
 import pytest
@@ -23,7 +22,6 @@ from tiers import QUICK_TIER, Share, share_of, tier_of
 from rewind_cluster import fast
 from rewind_node.testing import MemoryCluster
 
-CLONE_NEWNET = 0x40000000  # of <sched.h>; Python has `os.unshare` from 3.12 on
 SIOCSIFFLAGS, IFF_UP = 0x8914, 0x1  # of <linux/sockios.h> and <net/if.h>: the quick tier needs no `ip`
 GC_ALLOCATIONS = 10_000  # between two collections; at the usual 700 they take 4 % of a simulation
 GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples, modulo one, spread neighbouring tests evenly
@@ -66,7 +64,8 @@ def _leave_the_shared_network() -> None:
 
     This needs root. Without it the workers share their ports, and each cluster searches for free ones.
     """
-    if ctypes.CDLL(None).unshare(CLONE_NEWNET) == 0:
+    with suppress(PermissionError):
+        os.unshare(os.CLONE_NEWNET)
         with socket.socket() as any_socket:
             fcntl.ioctl(any_socket, SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", IFF_UP))
 

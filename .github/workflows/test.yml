@@ -11,12 +11,12 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { task: demo, python: "3.11" }
-          - { task: check, python: "3.11" }
-          - { task: test, python: "3.11" }
+          - { task: demo, python: "3.15" }
+          - { task: check, python: "3.14" }
+          - { task: test, python: "3.14" }
           - { task: test, python: "3.15" }
-          - { task: test, python: "3.13", system: ubuntu-24.04-arm } # Only real Arm has its weaker order of memory.
-          - { task: demo, python: "3.13", system: macos-latest }
+          - { task: test, python: "3.14", system: ubuntu-24.04-arm } # Only real Arm has its weaker order of memory.
+          - { task: demo, python: "3.14", system: macos-latest }
     steps:
       - uses: actions/checkout@v5
         with:
@@ -34,8 +34,8 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { system: macos-latest, python: "3.13" }
-          - { system: windows-latest, python: "3.11" } # Its clock is coarse, and Ctrl-C ends no wait for a lock.
+          - { system: macos-latest, python: "3.15" }
+          - { system: windows-latest, python: "3.15" }
     steps:
       - uses: actions/checkout@v5
         with:

@@ -14,7 +14,7 @@ jobs:
       fail-fast: false
       matrix:
         machine: [ubuntu-24.04, ubuntu-24.04-arm]
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+        python: ["3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -22,7 +22,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      - run: python -m pip install --upgrade pip && python -m pip install --group release
+      - run: python -m pip install --group release
       - run: python deploy/native_wheel.py dist
       - uses: actions/upload-artifact@v4
         with:

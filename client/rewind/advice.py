@@ -1,8 +1,6 @@
 """Advice: the end of an error's message, which says what to do in the terms of the caller's interface."""
 
-from typing import Literal, NamedTuple, TypeVar
-
-E = TypeVar("E", bound=Exception)
+from typing import Literal, NamedTuple
 
 NOTHING_SENT = "nothing was sent"
 RUN_AGAIN = "run the command again"
@@ -19,7 +17,7 @@ class Advice(NamedTuple):
 A_TIME = Advice("a datetime", cli="a time like 2025-03-01T12:00 (UTC)", http="a time like 2025-03-01T12:00:00Z")
 
 
-def advised(error: E, advice: Advice) -> E:
+def advised[E: Exception](error: E, advice: Advice) -> E:
     """Return an error with advice after its message, in place of any earlier advice."""
     problem = vars(error).get("_problem", error.args[0])
     vars(error).update(_problem=problem, _advice=advice)

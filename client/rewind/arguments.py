@@ -7,7 +7,7 @@ Each `check_` function takes a value as the caller gave it, and returns it in th
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from itertools import islice
-from typing import Literal, ParamSpec, TypeVar
+from typing import Literal
 
 from rewind.advice import A_TIME, NOTHING_SENT, Advice, advised
 from rewind.errors import InvalidArgument, TooLarge
@@ -41,8 +41,6 @@ AGE_MAX = timedelta(days=365_250)  # in microseconds, this still fits into 64 bi
 # The timestamp of the year 2000. Unix times are lower, until 2092 even in nanoseconds.
 TIMESTAMP_MIN = 946_684_800_000_000 << COUNTER_BITS
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 GIVE_VERSION = Advice(
     "give ANY, NO_STREAM or a number from 1 on",
@@ -53,7 +51,7 @@ GIVE_TIME = Advice(*(f"give {time}, or the timestamp of an event" for time in A_
 NONE_FOR_ALL = Advice("None for all", cli="leave it out for all", http="leave it out for all")
 
 
-def with_client_errors(check: Callable[P, T]) -> Callable[P, T]:
+def with_client_errors[**P, T](check: Callable[P, T]) -> Callable[P, T]:
     """Wrap a shared validation function so that it raises this package's errors."""
 
     def checked(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -85,7 +83,7 @@ def check_stream(stream: object) -> str:
     return _check_stream(stream)
 
 
-def bounded(name: str, items: Iterable[T]) -> tuple[T, ...]:
+def bounded[T](name: str, items: Iterable[T]) -> tuple[T, ...]:
     """Return the items of an iterable argument. Raises `TooLarge` if it seems to have no end."""
     taken = tuple(islice(items, ITEMS_MAX + 1))
     if len(taken) > ITEMS_MAX:

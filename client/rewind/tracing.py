@@ -5,6 +5,7 @@ task, so that it finds the caller's current trace. It ends exactly once, where t
 engine's thread, or in the caller if the append could not be started.
 """
 
+from annotationlib import Format
 from collections.abc import Iterable, Mapping, Sequence
 from inspect import signature
 from typing import Any, Protocol
@@ -38,8 +39,8 @@ class Tracing(Protocol):
 def takes_brought(tracing: Tracing) -> bool:
     """Return whether a tracer's `begin` has the optional parameter `brought`; see `Tracing.begin`."""
     try:
-        return "brought" in signature(tracing.begin).parameters
-    except (TypeError, ValueError):  # compiled code may have no signature
+        return "brought" in signature(tracing.begin, annotation_format=Format.FORWARDREF).parameters
+    except TypeError, ValueError:  # compiled code may have no signature
         return False
 
 

@@ -49,7 +49,7 @@ class Events(NamedTuple):
         """The number of events."""
         return len(self.types)
 
-    def slice(self, start: int, stop: int) -> "Events":
+    def slice(self, start: int, stop: int) -> Events:
         """Return the events from number `start` to before `stop`, counted from 0."""
         metadatas = None if self.metadatas is None else self.metadatas[start:stop]
         if metadatas is not None and not any(metadatas):
@@ -57,7 +57,7 @@ class Events(NamedTuple):
         ids = self.ids[start * ID_BYTES : stop * ID_BYTES]
         return _new_events((ids, self.types[start:stop], self.datas[start:stop], metadatas))
 
-    def select(self, numbers: Sequence[int]) -> "Events":
+    def select(self, numbers: Sequence[int]) -> Events:
         """Return the events with these numbers, counted from 0."""
         ids, types, datas, metadatas = self
         if metadatas is not None and not any(metadatas := [metadatas[number] for number in numbers]):

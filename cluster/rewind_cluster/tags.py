@@ -46,7 +46,7 @@ def tags_in(metadata: bytes | None) -> Tags:
         if metadata.startswith(_ONLY_TAGS):
             return _decode_list(metadata[_LIST_AT:])
         return _decode_list(metadata[_LIST_AT : _end_of_list(metadata)]) if has_tags(metadata) else ()
-    except (ValueError, msgspec.MsgspecError, msgpack.UnpackException):
+    except ValueError, msgspec.MsgspecError, msgpack.UnpackException:
         return ()
 
 

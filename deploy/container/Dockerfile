@@ -8,17 +8,10 @@
 # The image has the native module and the extras `backup` and `gateway`. It listens on IPv4. For IPv6, set REWIND_LISTEN,
 # REWIND_PEER_LISTEN and REWIND_HTTP_LISTEN to [::]:7070, [::]:7071 and [::]:7072.
 
-FROM debian:12-slim AS python
-# S3 and `rewind group push` need the certificates for HTTPS.
+# A build stage keeps the compiler out of the final image.
+FROM python:3.15-slim AS build
 RUN apt-get update -q \
-    && apt-get install -q -y --no-install-recommends ca-certificates python3 \
-    && apt-get clean \
-    && rm -rf /var/lib/apt/lists/*
-
-# A build stage keeps the compiler and pip out of the final image.
-FROM python AS build
-RUN apt-get update -q \
-    && apt-get install -q -y --no-install-recommends gcc libc6-dev libpython3-dev python3-pip
+    && apt-get install -q -y --no-install-recommends gcc libc6-dev
 WORKDIR /source
 COPY .gitignore LICENSE README.md constraints.txt pyproject.toml ./
 COPY cluster cluster
@@ -30,7 +23,7 @@ RUN python3 -m venv --without-pip /opt/rewind \
 # zstandard has a second copy of its library, of 12 MB, which only PyPy loads.
 RUN rm -f /opt/rewind/lib/python3*/site-packages/zstandard/_cffi.*.so
 
-FROM python
+FROM python:3.15-slim
 # A new volume inherits the owner of its mount point.
 RUN useradd --uid 10001 --user-group --home-dir /tmp --shell /usr/sbin/nologin rewind \
     && install -d -o rewind -g rewind -m 700 /var/lib/rewind /etc/rewind

@@ -60,7 +60,7 @@ Steps = defaultdict[tuple[str, str], Counter[str]]  # by side and by "call" or "
 class Host:
     """A node and its `Carrier`: messages go straight into the receiver's queue. A name is also a peer address."""
 
-    def __init__(self, cluster: "Cluster", name: str, store: Store, partitions: int) -> None:
+    def __init__(self, cluster: Cluster, name: str, store: Store, partitions: int) -> None:
         self._cluster = cluster
         self._route = b"\0" + name.encode()
         self._name = name

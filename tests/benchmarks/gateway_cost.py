@@ -20,7 +20,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 from urllib.parse import urlencode, urlsplit
 from uuid import uuid4
 
@@ -51,9 +51,6 @@ BATCHES, SUBSCRIPTION, READ, SINGLES = (
     "an event of a read of the context",
     "an append of one event",
 )
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class Direct:
@@ -94,7 +91,7 @@ class Direct:
                 on_page()
 
 
-def in_thread(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
+def in_thread[**P, T](function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
     """Turn a blocking function into a coroutine function."""
     return lambda *arguments, **options: asyncio.to_thread(function, *arguments, **options)
 
@@ -106,7 +103,7 @@ class OverHttp:
         self._address = urlsplit(url).netloc
         self._context = context
 
-    def _connect(self) -> "closing[http.client.HTTPConnection]":
+    def _connect(self) -> closing[http.client.HTTPConnection]:
         return closing(http.client.HTTPConnection(self._address, timeout=TIMEOUT_S))
 
     def _call(self, to: http.client.HTTPConnection, route: str, body: object = None, **query: str) -> Any:

@@ -6,7 +6,6 @@ Results go to standard output or into files, everything else to standard error. 
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TypeVar
 
 import click
 
@@ -18,8 +17,6 @@ from rewind_node.exits import NodeExit
 EXIT_ERROR = 1
 EXIT_INTERRUPTED = 130
 
-T = TypeVar("T")
-
 
 @contextmanager
 def exit_on_error(program: str) -> Iterator[None]:
@@ -30,7 +27,7 @@ def exit_on_error(program: str) -> Iterator[None]:
     except (RewindError, MissingExtraError, NodeExit, OSError) as error:
         click.echo(f"{program}: {error}".replace("\n", " "), err=True)
         sys.exit(EXIT_ERROR)
-    except (KeyboardInterrupt, click.Abort):
+    except KeyboardInterrupt, click.Abort:
         click.echo(f"{program}: interrupted; nothing was written", err=True)
         sys.exit(EXIT_INTERRUPTED)
 
@@ -48,7 +45,7 @@ def numbers(lowest: int, highest: int, _context: click.Context, _parameter: clic
     return sorted({int(word) for word in words})
 
 
-def rotated(what: Sequence[T], by: int) -> list[T]:
+def rotated[T](what: Sequence[T], by: int) -> list[T]:
     """Return a sequence rotated by `by` items, because order matters on a machine that warms up."""
     by %= len(what)
     return [*what[by:], *what[:by]]

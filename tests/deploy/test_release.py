@@ -19,7 +19,7 @@ release = SimpleNamespace(**runpy.run_path(str(ROOT / "deploy/release.py")))
 
 @pytest.fixture
 def checkout(tmp_path):
-    for name in (*release.PLACES, "run"):
+    for name in (*release.PLACES, "run", ".ci/programs.sh"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / "CHANGELOG.md").write_text(f"# Changelog\n\n## {CURRENT} (unreleased)\n\n## 0.1.0 (2020-01-01)\n")
@@ -68,7 +68,7 @@ def test_the_description_of_the_package_has_no_relative_link():
     assert not re.findall(r"\]\((?!https://)", description)
 
 
-@pytest.mark.parametrize(("task", "code", "text"), [("demo", 1, "false is not Python 3.11"), ("dmeo", 2, "./run demo")])
+@pytest.mark.parametrize(("task", "code", "text"), [("demo", 1, "false is not Python 3.14"), ("dmeo", 2, "./run demo")])
 def test_the_script_names_a_wrong_python_or_task_and_installs_nothing(checkout, task, code, text):
     variables = os.environ | {"PYTHON": "false"}
 

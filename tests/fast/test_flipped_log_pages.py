@@ -60,7 +60,7 @@ def read_log(path, expected, *, in_batches):
         engine = LmdbEngine.open(path)
         with patch.object(engine, "numbered_values", engine.numbered_values if in_batches else lambda *_: []):
             found = [Entry.decode(each).data for each in Store(engine).scan_entries(1, 1, ENTRIES)]
-    except (DamagedError, StorageFailedError):
+    except DamagedError, StorageFailedError:
         os._exit(10 + OUTCOMES.index(DAMAGED))
     os._exit(10 + OUTCOMES.index(INTACT if found == expected else WRONG))
 

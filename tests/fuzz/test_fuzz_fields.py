@@ -51,7 +51,7 @@ def parsed(data):
         value = json.loads(
             data.decode(), object_pairs_hook=tuple, parse_int=str.encode, parse_float=str.encode, parse_constant=int
         )
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return value if isinstance(value, tuple) else None
 

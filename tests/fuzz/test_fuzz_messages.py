@@ -319,7 +319,7 @@ def test_any_envelope_is_valid_for_raft_or_a_protocol_error(broken: tuple[bytes,
     packed, frames = broken
     try:
         fields = unpack(packed)
-    except (ValueError, TypeError, msgpack.UnpackException):
+    except ValueError, TypeError, msgpack.UnpackException:
         return
     try:
         envelope = unpack_envelope(fields, iter(frames))

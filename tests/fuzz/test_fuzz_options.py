@@ -401,7 +401,7 @@ def test_any_stored_format_is_known_newer_corrupt_or_foreign(value: bytes, seale
     engine.put(layout.NODE, [(b"format", layout.seal(b"format", value) if sealed else value)])
     try:
         check_format(read_format(engine))
-    except (DamagedError, UnknownFormatError, StorageFailedError):
+    except DamagedError, UnknownFormatError, StorageFailedError:
         return
 
     assert WHOLE_ENTRIES_FORMAT <= int.from_bytes(value) <= NEWEST_FORMAT

@@ -8,7 +8,7 @@ one store, as an application's threads do, so their concurrent appends are batch
 
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import gevent
 import gevent.monkey
@@ -26,7 +26,6 @@ for module in (rewind.engine.thread, rewind.engine.sockets):
 # The loop's clock stood still during the imports. Without this update, --run-time would include them.
 gevent.get_hub().loop.update_now()
 
-Answer = TypeVar("Answer")
 TIMEOUT_S = 30.0  # longer than any failover, so that one shows as slow replies and not as failures
 UNANSWERED_S = 5.0  # A call that has waited so long when its user is stopped is a failure. Others are not counted.
 MS = 1000.0
@@ -80,7 +79,9 @@ class RewindUser(User):
             lambda found: sum(len(event.data) for event in found),
         )
 
-    def _measure(self, kind: str, name: str, call: Callable[[], Answer], size: Callable[[Answer], int]) -> Answer:
+    def _measure[Answer](
+        self, kind: str, name: str, call: Callable[[], Answer], size: Callable[[Answer], int]
+    ) -> Answer:
         """Make a call and report its outcome to Locust. An error is raised again, which ends the task."""
         began_s = time.perf_counter()
 

@@ -191,7 +191,7 @@ def test_waits_take_their_time_though_the_clock_is_far_ahead(scratch: Path) -> N
     assert output == "over\n"
 
 
-def begin_run(temporary: Path, log: Path) -> "subprocess.Popen[bytes]":
+def begin_run(temporary: Path, log: Path) -> subprocess.Popen[bytes]:
     """Start a run by its command and wait until a disk hangs in it."""
     command = [sys.executable, "-m", "run_chaos", "--seed", "1", "--kind", "frozen disk"]
     paths = [str(SUPPORT), *os.environ.get("PYTHONPATH", "").split(os.pathsep)]

@@ -29,7 +29,6 @@ def test_events_contexts_and_groups_of_an_earlier_version_go_on(
     cluster = make_cluster(nodes=1, partitions=2)
     node = cluster.nodes[0]
     with tarfile.open(RELEASED / f"{version}.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian's Python 3.11.2 has none
         archive.extractall(node.directory.parent)  # noqa: S202 - our own
     (node.directory.parent / "node").rename(node.directory)
     cluster.serve()

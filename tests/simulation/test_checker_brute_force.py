@@ -156,7 +156,7 @@ class Draft:
     log: Log = ()
 
     @classmethod
-    def draw(cls, random: Random) -> "Draft":
+    def draw(cls, random: Random) -> Draft:
         """Return a correct history."""
         draft = cls(random, [], random.sample(SHAPES, random.choice((1, 2, len(SHAPES)))))
         count = random.randint(2, OPERATIONS_MAX)

@@ -28,7 +28,7 @@ DISKS_SEED = 3
 SHORT_SEEDS = "300002-300003"
 
 
-def simulate(*arguments: str, hash_seed: int = 0) -> "subprocess.CompletedProcess[str]":
+def simulate(*arguments: str, hash_seed: int = 0) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, str(SIMULATE), *arguments]
     environment = os.environ | {"PYTHONHASHSEED": str(hash_seed)}
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=250, check=False)

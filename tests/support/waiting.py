@@ -7,17 +7,15 @@ import asyncio
 import inspect
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 LIMIT_S = 90.0  # generous, because other tests and programs share the machine
 POLL_S = 0.02
 POLL_MAX_S = 0.15  # A long wait backs off to this, because many conditions ask a node for its status.
 
-T = TypeVar("T")
 Description = str | Callable[[], str] | None
 
 
-def until(
+def until[T](
     condition: Callable[[], T],
     description: Description = None,
     *,
@@ -41,7 +39,7 @@ def until(
     return result
 
 
-async def until_async(
+async def until_async[T](
     condition: Callable[[], T],
     description: Description = None,
     *,
@@ -69,5 +67,5 @@ def _pauses(
 def _source(condition: Callable[[], object]) -> str:
     try:
         return f"this holds: {inspect.getsource(condition).strip()}"
-    except (OSError, TypeError):  # a built-in, a `partial`, or code without a file
+    except OSError, TypeError:  # a built-in, a `partial`, or code without a file
         return f"this holds: {condition!r}"

@@ -14,7 +14,7 @@ async def main() -> None:
         totals = totals_in(store)
         try:
             await totals.catch_up()
-        except (rewind.StaleCheckpoint, rewind.EventsLost):
+        except rewind.StaleCheckpoint, rewind.EventsLost:
             await totals.rebuild(lambda tx: tx.execute(f"DELETE FROM {TABLE}"))  # noqa: S608
             await totals.catch_up()
 

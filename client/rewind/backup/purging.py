@@ -112,7 +112,7 @@ class Purge:
             if not start.startswith(MAGIC) and not FileName.parse(path):
                 return Remains(_top(path), "is no backup", is_unrelated=not any(each in path for each in family))
             header, _ = unpack_header(path, start)
-        except (DamagedFileError, NewerFormatError):
+        except DamagedFileError, NewerFormatError:
             return Remains(_top(path), "cannot be read")
         if family.isdisjoint((header.path.partition("/")[0], *header.ancestors)):
             return Remains(_top(path), "is the backup of another cluster", is_unrelated=True)

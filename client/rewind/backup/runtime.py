@@ -7,12 +7,11 @@ everything, and can stop a run at any step.
 
 from collections.abc import Callable, Generator
 from concurrent.futures import Future
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from rewind.core.base.requests import Request
 
-T = TypeVar("T")
-BackupSteps = Generator[Future[Any], None, T]
+type BackupSteps[T] = Generator[Future[Any], None, T]
 
 
 class Runtime(Protocol):
@@ -21,7 +20,7 @@ class Runtime(Protocol):
     def send(self, request: Request) -> Future[Any]:
         """Start a request to the cluster."""
 
-    def call(self, function: Callable[[], T]) -> Future[T]:
+    def call[T](self, function: Callable[[], T]) -> Future[T]:
         """Start a function that uses the repository."""
 
     def wall_us(self) -> int:
@@ -46,13 +45,13 @@ class Progress(NamedTuple):
 OnProgress = Callable[[Progress], BackupSteps[None]]  # It is a generator, so it can do I/O, such as a backup increment.
 
 
-def wait(future: Future[T]) -> BackupSteps[T]:
+def wait[T](future: Future[T]) -> BackupSteps[T]:
     """Wait for a future, and return its result or raise its error."""
     yield future
     return future.result()
 
 
-def drive(steps: BackupSteps[T]) -> T:
+def drive[T](steps: BackupSteps[T]) -> T:
     """Run steps to their end in this thread, and return their result."""
     try:
         while True:

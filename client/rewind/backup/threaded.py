@@ -4,7 +4,7 @@ import os  # noqa: TID251 - this module is the real runtime
 import time  # noqa: TID251 - likewise
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from rewind.core.base.requests import Request
 from rewind.engine.clock import now_us
@@ -12,8 +12,6 @@ from rewind.engine.thread import Engine
 from rewind_cluster.util.interruptible import InterruptibleFuture, start_in_thread, wait_for_all
 
 CLOSE_TIMEOUT_S = 5.0  # A write that takes longer is abandoned, which is safe because files are written atomically.
-
-T = TypeVar("T")
 
 
 class ThreadedRuntime:
@@ -29,7 +27,7 @@ class ThreadedRuntime:
         self._engine.check_open()
         return self._engine.start(request)
 
-    def call(self, function: Callable[[], T]) -> Future[T]:
+    def call[T](self, function: Callable[[], T]) -> Future[T]:
         """Start a function on a daemon thread, so that a repository that hangs cannot keep the program from exiting."""
         future = start_in_thread(function, "rewind-backup")
         self._calls = [*(call for call in self._calls if not call.done()), future]

@@ -82,7 +82,7 @@ class Commands:
         """Run commands on the streams in turn."""
         pool = ConnectionPool(self._connections, pace.in_flight)
 
-        async def start(connection: Streams) -> "asyncio.Future[str]":
+        async def start(connection: Streams) -> asyncio.Future[str]:
             return asyncio.ensure_future(self._command(connection, *self._idle.popleft()))
 
         def operation(_: int) -> Operation:

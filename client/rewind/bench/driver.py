@@ -12,7 +12,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from rewind.bench.latencies import Latencies
 from rewind.bench.machine import anonymous_bytes
@@ -28,7 +28,6 @@ GC_THRESHOLDS = (50_000, 20, 100)  # At the default of 700, the collector keeps 
 # An operation is its kind (such as "append"), its number of events, and an awaitable that starts it and returns the
 # future of its result.
 Operation = tuple[str, int, Awaitable["asyncio.Future[Any]"]]
-Connection = TypeVar("Connection")
 
 
 def reduce_gc_frequency() -> None:
@@ -171,7 +170,7 @@ class Driver:
         self._slot_freed = self._loop.create_future()
         await self._slot_freed
 
-    def _ended(self, kind: str, events: int, due_s: float, future: "asyncio.Future[Any]") -> None:
+    def _ended(self, kind: str, events: int, due_s: float, future: asyncio.Future[Any]) -> None:
         self._in_flight -= 1
         if self._slot_freed is not None and not self._slot_freed.done():
             self._slot_freed.set_result(None)
@@ -187,7 +186,7 @@ class Driver:
             await asyncio.sleep(delay_s)
 
 
-class ConnectionPool(Generic[Connection]):
+class ConnectionPool[Connection]:
     """Spreads a process's `in_flight` operations evenly over its connections. The driver never starts more."""
 
     def __init__(self, connections: Sequence[Connection], in_flight: int) -> None:

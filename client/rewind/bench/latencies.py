@@ -49,9 +49,9 @@ class Histogram:
         """Add a histogram that `encoded` has returned."""
         self._histogram.decode_and_add(text.encode("ascii"))
 
-    def add(self, other: "Histogram") -> None:
+    def add(self, other: Histogram) -> None:
         """Add another histogram."""
-        self._histogram.add(other._histogram)  # noqa: SLF001 - of the same class
+        self._histogram.add(other._histogram)
 
 
 class Latencies:

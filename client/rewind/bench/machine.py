@@ -58,7 +58,7 @@ class MachineLoad:
         return self.summary + (f": {others}" if others else "")
 
 
-def sample_machine_load(measured: Collection["psutil.Process"], sample_s: float = SAMPLE_S) -> MachineLoad:
+def sample_machine_load(measured: Collection[psutil.Process], sample_s: float = SAMPLE_S) -> MachineLoad:
     """Sample the CPU usage of all processes, except this one, the `measured` ones, and their children."""
     before = _cpu_by_process(psutil.process_iter())
     time.sleep(sample_s)
@@ -80,18 +80,18 @@ def sample_machine_load(measured: Collection["psutil.Process"], sample_s: float 
 def _load_average() -> tuple[float, ...]:
     try:
         return tuple(psutil.getloadavg())
-    except (OSError, RuntimeError):  # Windows has it only if its performance counters are on.
+    except OSError, RuntimeError:  # Windows has it only if its performance counters are on.
         return ()
 
 
-def _children(process: "psutil.Process") -> list["psutil.Process"]:
+def _children(process: psutil.Process) -> list[psutil.Process]:
     try:
         return list(process.children(recursive=True))
     except psutil.Error:
         return []
 
 
-def _cpu_by_process(processes: Iterable["psutil.Process"]) -> dict["psutil.Process", float]:
+def _cpu_by_process(processes: Iterable[psutil.Process]) -> dict[psutil.Process, float]:
     found: dict[psutil.Process, float] = {}
     for process in processes:
         with suppress(psutil.Error):  # The process has exited, or access is denied.
@@ -100,7 +100,7 @@ def _cpu_by_process(processes: Iterable["psutil.Process"]) -> dict["psutil.Proce
     return found
 
 
-def _name(process: "psutil.Process") -> str:
+def _name(process: psutil.Process) -> str:
     try:
         words = process.cmdline() or [process.name()]
     except psutil.Error:
@@ -115,6 +115,6 @@ def anonymous_bytes(pid: int | None = None) -> int:
     return int(memory.rss - getattr(memory, "shared", 0))  # Only Linux counts mapped files separately.
 
 
-def cpu_seconds(processes: Iterable["psutil.Process"]) -> float:
+def cpu_seconds(processes: Iterable[psutil.Process]) -> float:
     """Return the CPU time that processes have used, leaving out those that have exited."""
     return sum(_cpu_by_process(processes).values(), 0.0)

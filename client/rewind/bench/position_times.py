@@ -38,7 +38,7 @@ class PositionTimes:
         }
 
 
-def _text(values: "array[int] | array[float]") -> str:
+def _text(values: array[int] | array[float]) -> str:
     return b64encode(values.tobytes()).decode("ascii")
 
 

@@ -9,7 +9,7 @@ position applies to all of that partition's children.
 """
 
 from collections.abc import Collection, Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from rewind.calls.steps import Steps
 from rewind.core.base.request_types import FRESH
@@ -20,8 +20,6 @@ from rewind.queries import Condition
 from rewind.tokens import Origin, make_token, parse_token
 from rewind_cluster.lineage import children, parent_of
 from rewind_cluster.names import shown
-
-T = TypeVar("T")
 
 
 class _OldToken(NamedTuple):
@@ -54,7 +52,7 @@ class OldTokens:
         """Whether there are old tokens that are not verified yet."""
         return bool(self._tokens)
 
-    def convert(self, kind: str, given: T) -> T | str:
+    def convert[T](self, kind: str, given: T) -> T | str:
         """Return an ancestor's token or checkpoint as one of this cluster, and any other argument unchanged."""
         if not self._ancestors or not isinstance(given, str):
             return given

@@ -5,18 +5,17 @@ their results under the same keys. An error is thrown into the generator.
 """
 
 from collections.abc import Generator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from rewind.core.base.requests import Call, Request
 from rewind.engine.loop import LoopEngine
 from rewind.engine.thread import Engine
 from rewind.errors import RewindError
 
-T = TypeVar("T")
-Steps = Generator[Call | Mapping[int, Request], Any, T]
+type Steps[T] = Generator[Call | Mapping[int, Request], Any, T]
 
 
-def run_steps(steps: Steps[T], engine: Engine) -> T:
+def run_steps[T](steps: Steps[T], engine: Engine) -> T:
     """Run steps to their end on a blocking engine."""
     try:
         step = next(steps)
@@ -32,7 +31,7 @@ def run_steps(steps: Steps[T], engine: Engine) -> T:
         return value
 
 
-async def run_steps_async(steps: Steps[T], engine: LoopEngine) -> T:
+async def run_steps_async[T](steps: Steps[T], engine: LoopEngine) -> T:
     """Run steps to their end on an asyncio engine."""
     try:
         step = next(steps)

@@ -6,11 +6,9 @@ plain `await` in a `finally` or an `__aexit__` would end at once.
 
 import asyncio
 from collections.abc import Callable, Collection, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from rewind.engine.clock import call_later
-
-T = TypeVar("T")
 
 # A task gets this long to end before it is cancelled, or cancelled again. A group waits as long for events in flight.
 GRACE_US = 5_000_000
@@ -55,7 +53,7 @@ async def wait_for_all(futures: Collection[asyncio.Future[Any]], limit_us: int |
     await wait_until(lambda: not pending, changed, limit_us)
 
 
-async def result_of(future: asyncio.Future[T]) -> T:
+async def result_of[T](future: asyncio.Future[T]) -> T:
     """Return the result of a future. A cancellation waits for it."""
     future.add_done_callback(_ignore_error)
     await wait_for_all([future])
@@ -76,7 +74,7 @@ async def cancel_all(tasks: Collection[asyncio.Task[Any]]) -> None:
         raise cancellation
 
 
-async def in_own_task(coroutine: Coroutine[Any, Any, T]) -> T:
+async def in_own_task[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that gets repeated cancellations as one, so that the cleanups of database drivers finish too."""
     task = asyncio.create_task(coroutine)
     try:

@@ -15,7 +15,7 @@ from typing import Any
 
 from rewind.core.appends.append import Append
 from rewind.core.appends.in_doubt import with_advice
-from rewind.core.base.requests import Call, Request, RequestKind, Result
+from rewind.core.base.requests import Call, Request, RequestKind
 from rewind.engine.clock import now_us
 from rewind.engine.ownership import fork_error
 from rewind.errors import DeadlineExceeded, OutcomeUnknown, RewindError, Unavailable
@@ -47,7 +47,7 @@ class Watchdog:
         until_us = self.grace_until_us = self.grace_until_us or time_us + GRACE_US
         return max(0, until_us - time_us) / 1e6
 
-    def give_up(self, call: Call[Result]) -> Result:
+    def give_up[Result](self, call: Call[Result]) -> Result:
         """Return an overdue call's result or raise its error. If it has neither, withdraw it and raise a timeout."""
         if call.error is not None:
             raise call.error
@@ -84,7 +84,7 @@ class CallFuture(InterruptibleFuture[Any]):
     deadline_us: int
     watchdog: Watchdog
     _value: Any = None  # the result, once it can be read without the future's lock
-    _log_error: "weakref.finalize[..., CallFuture] | None" = None
+    _log_error: weakref.finalize[..., CallFuture] | None = None
 
     def cancel(self) -> bool:
         """Return False."""

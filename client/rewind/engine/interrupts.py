@@ -6,12 +6,8 @@ never gets, so they refuse to go on. Their store stays open.
 
 from asyncio import CancelledError
 from collections.abc import Callable
-from typing import TypeVar
 
 from rewind.errors import Closed, InvalidArgument, RewindError
-
-A = TypeVar("A")
-T = TypeVar("T")
 
 _RESUMABLE = (StopIteration, StopAsyncIteration, RewindError, CancelledError, GeneratorExit)
 
@@ -22,7 +18,7 @@ class GuardedReader:
     _interrupt = ""  # the name of the exception that has cut a step short
     _has_failed_waiting = False
 
-    def _waiting(self, wait: Callable[[A], T], argument: A) -> T:
+    def _waiting[A, T](self, wait: Callable[[A], T], argument: A) -> T:
         """Call a blocking function that leaves the reader unchanged, and so may be interrupted."""
         try:
             return wait(argument)

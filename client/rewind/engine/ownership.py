@@ -15,11 +15,9 @@ import warnings
 import weakref
 from abc import ABC, abstractmethod
 from os import getpid
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from rewind.errors import Closed
-
-T = TypeVar("T")
 
 NOT_PICKLED = "a store cannot be pickled or sent to another process: call rewind.connect in the worker"
 
@@ -46,17 +44,14 @@ class OwnedEngine(ABC):
         """Close once no write is in flight, without waiting for that. Called when an unclosed store is collected."""
 
 
-E = TypeVar("E", bound=OwnedEngine)
-
-
-class Ownership(Generic[E]):
+class Ownership[E: OwnedEngine]:
     """One store's reference to an engine. `lender`: the `Ownership` of the store that it borrows the engine from.
 
     A lender may itself be a borrower, so `owner` is the `Ownership` of the store that came from `connect`. For that
     store, both `lender` and `owner` are None.
     """
 
-    def __init__(self, engine: E, name: str, lender: "Ownership[E] | None") -> None:
+    def __init__(self, engine: E, name: str, lender: Ownership[E] | None) -> None:
         self.engine = engine
         self.owner: Ownership[E] | None = None if lender is None else lender.owner or lender
         self.consumers: weakref.WeakSet[Any] = weakref.WeakSet()  # subscriptions and groups, if the engine is borrowed
@@ -69,12 +64,12 @@ class Ownership(Generic[E]):
         self.submitted.add(future)
         future.add_done_callback(self.submitted.discard)
 
-    def share(self, holder: T) -> T:
+    def share[T](self, holder: T) -> T:
         """Make a reader keep the connections open for as long as it lives, and return it."""
         vars(holder)["_ownership"] = self
         return holder
 
-    def adopt(self, consumer: T) -> T:
+    def adopt[T](self, consumer: T) -> T:
         """Like `share`, for a subscription or group. A store that borrows its engine also tracks it, to close it."""
         if self.owner is not None:
             self.consumers.add(consumer)

@@ -8,7 +8,7 @@ you have iterated over all its events.
 """
 
 from collections.abc import Sequence
-from typing import Self, TypeVar
+from typing import Self
 
 from eventsourcing.dcb.api import (
     DCBAppendCondition,
@@ -31,8 +31,6 @@ from rewind.queries import Condition, Match
 from rewind.tokens import parse_token
 
 STREAM = "dcb"
-
-R = TypeVar("R", bound="RewindDCBRecorder")
 
 
 class RewindDCBRecorder(RewindRecorder, DCBRecorder):
@@ -103,7 +101,7 @@ class _ReadResponse(DCBReadResponse):
         return _sequenced(event)
 
 
-class _Subscription(DCBSubscription[R]):
+class _Subscription[R: RewindDCBRecorder](DCBSubscription[R]):
     """A subscription that the leader serves. It survives node failures."""
 
     def __init__(self, recorder: R, query: DCBQuery | None, after: int | None) -> None:

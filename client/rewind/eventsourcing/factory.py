@@ -6,7 +6,6 @@ It is configured by environment variables. A bad setting raises `OSError`, as in
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TypeVar
 
 from eventsourcing.persistence import AggregateRecorder, ApplicationRecorder, InfrastructureFactory, ProcessRecorder
 from eventsourcing.utils import Environment, EnvType, resolve_topic, strtobool
@@ -26,9 +25,6 @@ from rewind.eventsourcing.recorders import (
 from rewind.eventsourcing.snapshots import CONTEXT_SUFFIX, RewindSnapshotRecorder
 from rewind.urls import Target, parse_target
 from rewind_cluster.names import DEFAULT_CONTEXT
-
-T = TypeVar("T")
-R = TypeVar("R", bound=RewindRecorder)
 
 
 class RewindFactory(InfrastructureFactory[RewindTrackingRecorder]):
@@ -73,7 +69,7 @@ class RewindFactory(InfrastructureFactory[RewindTrackingRecorder]):
         for datastore in self._datastores.values():
             datastore.close()
 
-    def _setting(self, key: str, default: str, parse: Callable[[str], T]) -> T:
+    def _setting[T](self, key: str, default: str, parse: Callable[[str], T]) -> T:
         text = self.env.get(key, "").strip()
         if text[:1] == text[-1:] and text[:1] in ("'", '"'):  # quotes left by an env file
             text = text[1:-1]
@@ -82,7 +78,7 @@ class RewindFactory(InfrastructureFactory[RewindTrackingRecorder]):
         except (InvalidArgument, ValueError) as error:
             raise OSError(f"{' or '.join(self.env.create_keys(key))}: {error}") from None
 
-    def _recorder_class(self, key: str, base: type[R], given: type[R] | None = None) -> type[R]:
+    def _recorder_class[R: RewindRecorder](self, key: str, base: type[R], given: type[R] | None = None) -> type[R]:
         topic = self.env.get(key)
         chosen: type[R] = given or (resolve_topic(topic) if topic else base)
         if not issubclass(chosen, base):
@@ -90,7 +86,7 @@ class RewindFactory(InfrastructureFactory[RewindTrackingRecorder]):
             raise OSError(f"{chosen.__name__} is not a {base.__name__}; subclass that, or set {module} to its store")
         return chosen
 
-    def _make(self, recorder: type[R], purpose: str = "", *, ordered: bool = True) -> R:
+    def _make[R: RewindRecorder](self, recorder: type[R], purpose: str = "", *, ordered: bool = True) -> R:
         context = ".".join(filter(None, (self._prefix, self.env.name, purpose)))
         try:
             check_context(context)

@@ -32,7 +32,7 @@ def json_metadata(packed: bytes | None) -> dict[str, Any] | None:
     try:
         metadata: dict[str, Any] = msgpack.unpackb(packed, object_pairs_hook=unique_keys)
         pack_metadata(metadata)
-    except (ValueError, TypeError, RewindError):
+    except ValueError, TypeError, RewindError:
         return None
     return metadata
 

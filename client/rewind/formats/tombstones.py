@@ -18,11 +18,11 @@ class Coverage(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     fields: list[str] | None = None
 
     @classmethod
-    def parse(cls, data: bytes) -> "Coverage | None":
+    def parse(cls, data: bytes) -> Coverage | None:
         """Return None for a filler, an erased tombstone, or other data that a node has not written."""
         try:
             return msgspec.json.decode(data, type=cls)
-        except (msgspec.DecodeError, UnicodeError):
+        except msgspec.DecodeError, UnicodeError:
             return None
 
 

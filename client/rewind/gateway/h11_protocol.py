@@ -22,7 +22,7 @@ class _Parser(h11.Connection):
         super().__init__(h11.SERVER, limits.head_bytes)
         self._limits = limits
 
-    def next_event(self) -> h11.Event | type[h11.NEED_DATA] | type[h11.PAUSED]:
+    def next_event(self) -> h11.Event | type[h11.NEED_DATA | h11.PAUSED]:
         event = super().next_event()
         if type(event) is not h11.Request:
             return event

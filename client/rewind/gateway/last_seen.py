@@ -32,7 +32,7 @@ class LastSeen:
     events: dict[int, Seen] = field(default_factory=dict)
 
     @classmethod
-    def parse(cls, store: AsyncStore, text: str | None = None) -> "LastSeen":
+    def parse(cls, store: AsyncStore, text: str | None = None) -> LastSeen:
         """Return the value of a parameter. One from before a recovery or restore says nothing about this cluster."""
         calls = store._calls  # noqa: SLF001 - It is no part of the public API.
         origin = calls.origin

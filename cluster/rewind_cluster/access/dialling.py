@@ -91,7 +91,7 @@ class ConnectionAttempts:
         # Like `_probe_result`, but for the probe that runs during a slow handshake.
         self._parallel_probe_result: list[Port] | None = None
 
-    def prepare(self, dealer: "zmq.Socket[bytes]") -> None:
+    def prepare(self, dealer: zmq.Socket[bytes]) -> None:
         """Make a socket ready for the next attempt, before it connects."""
         self._dialled_s = time.monotonic()
         if self.mechanism not in self._mechanisms():

@@ -48,7 +48,7 @@ class Grant(NamedTuple):
         return f"{self.right} {names}".rstrip()
 
     @classmethod
-    def parse(cls, text: str) -> "Grant":
+    def parse(cls, text: str) -> Grant:
         """Parse a grant, or raise `InvalidArgumentError`."""
         right, _, names = text[:SHOWN_MAX].partition(" ")
         if right not in set(Permission):

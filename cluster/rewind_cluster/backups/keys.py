@@ -25,7 +25,7 @@ class BackupKey:
     secret: bytes = field(repr=False)
 
     @classmethod
-    def of(cls, secret: str) -> "BackupKey":
+    def of(cls, secret: str) -> BackupKey:
         """Return the key with this hexadecimal secret."""
         return cls(fingerprint(ClusterKey.of(secret).clients_port.public), bytes.fromhex(secret))
 

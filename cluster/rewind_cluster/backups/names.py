@@ -47,7 +47,7 @@ class FileName(NamedTuple):
         return f"{self.cluster_id}/{self.chain}/*-{self.number - 1:010}-{self.parent}-*"
 
     @classmethod
-    def parse(cls, path: str) -> "FileName | None":
+    def parse(cls, path: str) -> FileName | None:
         """Return the name in a path, or None if it is not that of a backup file."""
         if not (parts := split_path(path)) or not (found := _FILE.fullmatch(parts[2])):
             return None

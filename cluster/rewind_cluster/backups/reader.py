@@ -39,7 +39,7 @@ def renamed_files(repository: Repository, chain: Chain) -> list[RenamedFileError
     for path in paths:
         try:
             header, _ = unpack_header(path, repository.read(path, 0, HEADER_BYTES_MAX))
-        except (DamagedFileError, NewerFormatError):
+        except DamagedFileError, NewerFormatError:
             continue
         if header.path != path and FileName.parse(header.path) not in chain.sizes:  # A spare copy does no harm.
             found.append(RenamedFileError(path, header.path))

@@ -11,7 +11,7 @@ from functools import partial
 from http import HTTPStatus
 from threading import Lock
 from time import monotonic
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from botocore.exceptions import BotoCoreError, ClientError, IncompleteReadError
 
@@ -41,8 +41,6 @@ _ROOT_ELEMENTS = {
     "ListObjectVersions": rb"<(\w+:)?List\w*Versions",
     "GetBucketVersioning": rb"<(\w+:)?\w*Versioning",
 }
-
-T = TypeVar("T")
 
 
 class _Clients(NamedTuple):
@@ -137,7 +135,7 @@ class S3Repository:
                 self._clients = clients
             return clients
 
-    def _call(self, request: Callable[[_Clients], T], final_code: str | None = None) -> T:
+    def _call[T](self, request: Callable[[_Clients], T], final_code: str | None = None) -> T:
         """Return a request's result, after retries. Refused credentials are loaded once more: they may be renewed."""
         try:
             return self._retrier.call(partial(self._attempt, request, self._open()), final_code)
@@ -148,7 +146,7 @@ class S3Repository:
         self._clients = None
         return self._retrier.call(partial(self._attempt, request, self._open()), final_code)
 
-    def _attempt(self, request: Callable[[_Clients], T], clients: _Clients) -> T:
+    def _attempt[T](self, request: Callable[[_Clients], T], clients: _Clients) -> T:
         """Make a request once. Pooled connections that may be lost are not used: each would take a whole timeout."""
         if monotonic() - self._used_s >= IDLE_S:
             self._close_connections(clients)
@@ -202,7 +200,7 @@ class S3Repository:
     def _can_read(self, path: str) -> bool:
         try:
             return bool(self._download(path, 0, 1, self._open()))
-        except (BotoCoreError, ClientError):
+        except BotoCoreError, ClientError:
             return False
 
     def _is_listed(self, path: str) -> bool:

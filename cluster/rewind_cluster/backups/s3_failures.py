@@ -16,7 +16,6 @@ from collections.abc import Callable
 from http import HTTPStatus
 from random import uniform
 from time import monotonic, sleep
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 from botocore import exceptions
@@ -55,8 +54,6 @@ REMEDIES = {
 _LASTING_CREDENTIAL_FAILURE = re.compile(r"response 4(?!08|29)\d\d|Unsupported version|Missing required key")
 _NETWORK_ERRORS = (exceptions.ConnectionError, exceptions.HTTPClientError, exceptions.IncompleteReadError)
 
-T = TypeVar("T")
-
 
 class NoRoleCredentialsError(Exception):
     """The metadata service that was named has given no credentials."""
@@ -68,7 +65,7 @@ class Retrier:
     def __init__(self) -> None:
         self._has_connected = False
 
-    def call(self, request: Callable[[], T], final_code: str | None = None) -> T:
+    def call[T](self, request: Callable[[], T], final_code: str | None = None) -> T:
         """Return a request's result. A transient failure is retried at least once, however long the request took.
 
         A failure with `final_code` is not retried.

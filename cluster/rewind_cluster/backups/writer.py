@@ -70,7 +70,7 @@ class ChainWriter:
         self._blocks_bytes = 0
 
     @classmethod
-    def after(cls, file: BackupFile, random_bytes: RandomBytes, sizes_checksum: int | None = None) -> "ChainWriter":
+    def after(cls, file: BackupFile, random_bytes: RandomBytes, sizes_checksum: int | None = None) -> ChainWriter:
         """Return a writer that continues a chain after this file, with the same key."""
         writer = cls(file.name.cluster_id, file.name.chain, file.header.partitions, file.key, random_bytes)
         writer.ends = list(file.table.ends)

@@ -13,10 +13,8 @@ from functools import partial, update_wrapper
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 from zlib import crc32
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Pair(NamedTuple):
@@ -61,12 +59,12 @@ IN_USE = "pure Python" if NATIVE is None else "native module"
 PAIRS: dict[str, Pair] = {}  # All decorated functions by name, so that tests can compare the two implementations.
 
 
-def native_implementation(*given: object) -> Callable[[F], F]:
+def native_implementation[F: Callable[..., Any]](*given: object) -> Callable[[F], F]:
     """Replace a function with its native implementation, if the module is loaded."""
     return lambda reference: _choose(reference, given)
 
 
-def native_fast_path(*given: object) -> Callable[[F], F]:
+def native_fast_path[F: Callable[..., Any]](*given: object) -> Callable[[F], F]:
     """Replace a function with a native one that handles only the usual inputs, if the module is loaded.
 
     The native function gets the Python one as its first argument, and calls it for all other inputs and all errors.
@@ -74,6 +72,6 @@ def native_fast_path(*given: object) -> Callable[[F], F]:
     return lambda reference: _choose(reference, (reference, *given))
 
 
-def _choose(reference: F, given: tuple[object, ...]) -> F:
+def _choose[F: Callable[..., Any]](reference: F, given: tuple[object, ...]) -> F:
     pair = PAIRS[reference.__name__] = Pair(reference, given)
     return reference if NATIVE is None else cast("F", pair.replacement(NATIVE))

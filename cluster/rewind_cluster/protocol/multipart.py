@@ -27,14 +27,14 @@ def bind_libzmq(native: Any) -> bool:
 
 
 @native_fast_path()
-def has_message(socket: "zmq.Socket[bytes]") -> bool:
+def has_message(socket: zmq.Socket[bytes]) -> bool:
     """Return whether a message waits at a socket. If none does, its descriptor will signal the next."""
     return bool(zmq.zmq_poll([(socket, _READABLE)], 0))
 
 
 @native_fast_path()
 def receive_messages(
-    socket: "zmq.Socket[bytes]", count_max: int, bytes_max: int, properties: tuple[bytes, ...]
+    socket: zmq.Socket[bytes], count_max: int, bytes_max: int, properties: tuple[bytes, ...]
 ) -> tuple[list[list[bytes]], bool]:
     """Return the messages that wait until a limit is reached, and whether the socket was found empty.
 
@@ -66,7 +66,7 @@ def _property(frame: zmq.Frame, name: bytes) -> bytes:
 
 
 @native_fast_path()
-def send_message(socket: "zmq.Socket[bytes]", frames: Sequence[bytes | zmq.Frame]) -> int:
+def send_message(socket: zmq.Socket[bytes], frames: Sequence[bytes | zmq.Frame]) -> int:
     """Return 0 if the message was queued, EAGAIN if the queue is full, or EHOSTUNREACH if the peer is gone."""
     try:
         for frame in frames[:-1]:

@@ -20,7 +20,7 @@ of a follower that owes it an answer. Followers count as listening, and so are n
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.options import FOREVER_US
@@ -36,7 +36,7 @@ REPLY_TIMEOUT_US = 20_000  # Ten times the latency of an append, and far below a
 HELD_BYTES_MAX = 256 * 1024
 
 # The nodes whose followers have been the first to acknowledge an entry since the last heartbeat, each with its rank.
-FastestNodes: TypeAlias = dict[str, int]
+type FastestNodes = dict[str, int]
 
 
 class DeferredFollowers:

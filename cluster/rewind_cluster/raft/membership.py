@@ -92,7 +92,7 @@ class Membership:
         """Return this membership without a replica."""
         return replace(self, members={other: self.members[other] for other in self.members if other != replica})
 
-    def check_change(self, change: "Membership") -> None:
+    def check_change(self, change: Membership) -> None:
         """Raise `InvalidArgumentError` unless `change` may follow this membership in a log."""
         self._check_voters(change)
         if change.placement_index < self.placement_index:
@@ -106,7 +106,7 @@ class Membership:
                     f"replica {replica} is on {known.node}; a replica never moves, a new one is added"
                 )
 
-    def _check_voters(self, change: "Membership") -> None:
+    def _check_voters(self, change: Membership) -> None:
         if not all(change.voter_sets):
             raise InvalidArgumentError("a membership needs a voter")
         if not change.outgoing.union(change.incoming).issubset(change.voters) or change.outgoing & change.incoming:

@@ -6,9 +6,6 @@ Any two majorities of one set of voters share a voter, and so do majorities of t
 
 from collections.abc import Collection, Mapping
 from enum import Enum
-from typing import TypeVar
-
-Voter = TypeVar("Voter")
 
 
 class VoteResult(Enum):
@@ -31,7 +28,7 @@ def agreed_index(indexes: Collection[int]) -> int:
     return sorted(indexes)[(len(indexes) - 1) // 2]
 
 
-def count_votes(voters: Collection[Voter], votes: Mapping[Voter, bool]) -> VoteResult:
+def count_votes[Voter](voters: Collection[Voter], votes: Mapping[Voter, bool]) -> VoteResult:
     """Return the result of an election. Votes of non-voters do not count."""
     needed = majority(len(voters))
     granted = sum(1 for voter in voters if votes.get(voter) is True)

@@ -15,7 +15,7 @@ from rewind_cluster.util.traffic import with_borrowed
 WAIT_MS = 100  # ZeroMQ's thread needs microseconds, unless the machine is overloaded.
 
 
-def hang_up(monitor: "zmq.Socket[bytes]", descriptor: int | None, endpoint: str) -> None:
+def hang_up(monitor: zmq.Socket[bytes], descriptor: int | None, endpoint: str) -> None:
     """End a dialling socket's connection to `endpoint`, if it has one, and wait until ZeroMQ has noticed.
 
     `descriptor` is that of the connection, as of the last event that was read from the socket's monitor. This relies

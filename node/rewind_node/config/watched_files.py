@@ -6,17 +6,14 @@ opened: a pipe would block the loop.
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from rewind_cluster.util.files import file_stamp, irregularity
 from rewind_node.exits import UsageError
 
 RETRY_POLLS = 10  # a failed read is retried after this many polls, because its cause may pass without a change of file
 
-T = TypeVar("T")
 
-
-class WatchedFiles(Generic[T]):
+class WatchedFiles[T]:
     """The last `value` that `read` returned for some files. `error` says why they are unusable now, if they are."""
 
     def __init__(self, paths: Sequence[Path], read: Callable[[], T]) -> None:

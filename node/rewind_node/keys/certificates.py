@@ -42,7 +42,7 @@ def read_validity(certificate: str, key: str) -> Validity:
     try:
         blocks = PEM_CERTIFICATE.findall(Path(certificate).read_bytes().removeprefix(b"\xef\xbb\xbf"))
         starts, ends, warnings = zip(*(_validity(base64.b64decode(block)) for block in blocks), strict=True)
-    except (OSError, ValueError, IndexError):  # the file may have been replaced since it was validated above
+    except OSError, ValueError, IndexError:  # the file may have been replaced since it was validated above
         raise UsageError(f"--http-cert: the dates of {certificate} cannot be read") from None
     return Validity(max(starts), min(ends), min(warnings))
 

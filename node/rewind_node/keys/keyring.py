@@ -56,7 +56,7 @@ class Keyring:
         self.certificate_expires_s: int | None = None  # the HTTP certificate's expiry, in seconds since the epoch
 
     @classmethod
-    def load(cls, store: Store, keys: Sequence[ClusterKey], *, insecure: bool, is_new: bool) -> "Keyring":
+    def load(cls, store: Store, keys: Sequence[ClusterKey], *, insecure: bool, is_new: bool) -> Keyring:
         """Return the keyring of a node that starts, or raise `UsageError`. `is_new`: it belongs to no cluster yet."""
         stage = Stage(store.node_value(STAGE_KEY) or b"")
         if stage is Stage.SECURE and not keys and not insecure:

@@ -31,7 +31,7 @@ CALLER_PROPERTIES = b"User-Id", b"Peer-Address"
 class Authenticator:
     """The ZAP handler and handshake monitors of a node with a key. Create it before binding the ports."""
 
-    def __init__(self, context: "zmq.Context[zmq.Socket[bytes]]", keyring: Keyring) -> None:
+    def __init__(self, context: zmq.Context[zmq.Socket[bytes]], keyring: Keyring) -> None:
         self._context = context
         self._keyring = keyring
         self._audit = Audit(structlog.get_logger())
@@ -40,7 +40,7 @@ class Authenticator:
         self.monitors: dict[zmq.Socket[bytes], bytes] = {}  # The port of each monitor.
         self._encrypted_ports: list[zmq.Socket[bytes]] = []
 
-    def require_encryption(self, socket: "zmq.Socket[bytes]", port: bytes) -> None:
+    def require_encryption(self, socket: zmq.Socket[bytes], port: bytes) -> None:
         """Require encryption on a port if the keyring says so. Call it before binding the port.
 
         `port` is `CLIENTS` or `PEERS`. The keyring *locks* a port if it requires encryption there.

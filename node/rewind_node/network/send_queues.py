@@ -61,7 +61,7 @@ class SendQueue:
 class SendQueues:
     """The sending side of the client port. `by_route` has a queue only for the clients for which something waits."""
 
-    def __init__(self, socket: "zmq.Socket[bytes]", poller: Poller) -> None:
+    def __init__(self, socket: zmq.Socket[bytes], poller: Poller) -> None:
         self.by_route: dict[bytes, SendQueue] = {}
         self._socket = socket
         self._poller = poller

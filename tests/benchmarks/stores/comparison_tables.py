@@ -112,7 +112,7 @@ class Results:
     rounds: Mapping[str, Sequence[Figures]]
     left_out: Mapping[str, str]
 
-    def without(self, *stores: str) -> "Results":
+    def without(self, *stores: str) -> Results:
         """Return the results of all other stores."""
         facts = {store: each for store, each in self.facts.items() if store not in stores}
         return replace(self, facts=facts, rounds={store: each for store, each in self.rounds.items() if store in facts})

@@ -50,7 +50,7 @@ class NatsClient(Client):
         await client._connection.subscribe(f"{client._inbox}.>", cb=client._receive)
         return client
 
-    async def append(self, stream: str, events: Sequence[bytes]) -> "Future[Any]":
+    async def append(self, stream: str, events: Sequence[bytes]) -> Future[Any]:
         """Publish the events one by one; done when all are acknowledged."""
         if self._errors:  # a refusal reaches the library's error callback, and never the future of what was refused
             raise self._errors[0]

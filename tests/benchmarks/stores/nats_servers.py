@@ -93,7 +93,7 @@ class NatsServers(Servers):
                         allow_direct=True,
                     )
                     break
-                except (NoAnswer, APIError):
+                except NoAnswer, APIError:
                     if not attempts_left:
                         raise
                     await asyncio.sleep(0.2)
@@ -136,7 +136,7 @@ def _is_current(monitor: int) -> bool:
     try:
         with _http.open(f"http://{HOST}:{monitor}/jsz", timeout=HTTP_TIMEOUT_S) as response:
             meta = json.load(response).get("meta_cluster", {})
-    except (URLError, OSError, ValueError):
+    except URLError, OSError, ValueError:
         return False
     return bool(meta.get("leader")) and meta.get("cluster_size") == SERVERS
 

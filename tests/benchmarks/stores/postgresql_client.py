@@ -35,7 +35,7 @@ async def _keep_session(_connection: object) -> None:
 class PostgresqlClient(Client):
     """A pool of connections to the primary."""
 
-    def __init__(self, pool: "asyncpg.Pool[asyncpg.Record]") -> None:
+    def __init__(self, pool: asyncpg.Pool[asyncpg.Record]) -> None:
         self._pool = pool
 
     @classmethod
@@ -44,7 +44,7 @@ class PostgresqlClient(Client):
         count = min(in_flight, CONNECTIONS)
         return cls(await asyncpg.create_pool(**address, min_size=count, max_size=count, reset=_keep_session))
 
-    async def append(self, stream: str, events: Sequence[bytes]) -> "Future[Any]":
+    async def append(self, stream: str, events: Sequence[bytes]) -> Future[Any]:
         """Begin an insert; it waits for a connection that is free."""
         return asyncio.ensure_future(self._append(stream, events))
 
@@ -85,7 +85,7 @@ class PostgresqlClient(Client):
 
 
 class _ByTags:
-    def __init__(self, pool: "asyncpg.Pool[asyncpg.Record]") -> None:
+    def __init__(self, pool: asyncpg.Pool[asyncpg.Record]) -> None:
         self._pool = pool
 
     async def read_after(self, stream: str, version: int) -> list[int]:

@@ -24,7 +24,7 @@ Waiting = tuple[str, Sequence[bytes], "Future[Any]"]
 class RedisClient(Client):
     """Connections to the primary."""
 
-    def __init__(self, connections: Sequence["redis.asyncio.Redis"]) -> None:
+    def __init__(self, connections: Sequence[redis.asyncio.Redis]) -> None:
         self._connections = connections
         self._idle = deque(connections)
         self._waiting: deque[Waiting] = deque()
@@ -38,7 +38,7 @@ class RedisClient(Client):
             await each.ping()
         return cls(connections)
 
-    async def append(self, stream: str, events: Sequence[bytes]) -> "Future[Any]":
+    async def append(self, stream: str, events: Sequence[bytes]) -> Future[Any]:
         """Queue the events for the next free connection."""
         future: Future[Any] = asyncio.get_running_loop().create_future()
         self._waiting.append((stream, events, future))
@@ -53,7 +53,7 @@ class RedisClient(Client):
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _send_all(self, connection: "redis.asyncio.Redis") -> None:
+    async def _send_all(self, connection: redis.asyncio.Redis) -> None:
         pipeline = connection.pipeline(transaction=False)
         taken: list[Future[Any]] = []
         events_taken = 0

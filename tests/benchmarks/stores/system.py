@@ -82,7 +82,7 @@ class Client(ABC):
 
     @classmethod
     @abstractmethod
-    async def connect(cls, address: Mapping[str, Any], in_flight: int) -> "Client":
+    async def connect(cls, address: Mapping[str, Any], in_flight: int) -> Client:
         """Connect. `in_flight`: how many appends will be in flight at most."""
 
     @abstractmethod

@@ -31,7 +31,7 @@ class UmadbClient(Client):
         """Connect."""
         return cls(str(address["url"]), min(in_flight, THREADS_MAX))
 
-    async def append(self, stream: str, events: Sequence[bytes]) -> "Future[Any]":
+    async def append(self, stream: str, events: Sequence[bytes]) -> Future[Any]:
         """Append in a thread."""
         return asyncio.get_running_loop().run_in_executor(self._threads, self._append, stream, events)
 

@@ -15,7 +15,7 @@ Service = Callable[[int], float]  # how long the operation of a number takes, in
 ENDLESS = 1 << 62
 
 
-async def begun(operation: Coroutine[Any, Any, None]) -> "asyncio.Future[None]":
+async def begun(operation: Coroutine[Any, Any, None]) -> asyncio.Future[None]:
     return asyncio.ensure_future(operation)
 
 

@@ -21,18 +21,18 @@ def store(server: Any) -> Iterator[rewind.Store]:
         yield made
 
 
-def tail(server: Any, *arguments: str) -> "subprocess.Popen[str]":
+def tail(server: Any, *arguments: str) -> subprocess.Popen[str]:
     environment = {**os.environ, "REWIND_SERVERS": ",".join(server.addresses), "PYTHONUNBUFFERED": "1"}
     command = [sys.executable, "-m", "rewind", *arguments]
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environment)
 
 
-def lines(process: "subprocess.Popen[str]", count: int) -> list[str]:
+def lines(process: subprocess.Popen[str], count: int) -> list[str]:
     assert process.stdout is not None
     return [process.stdout.readline() for _ in range(count)]
 
 
-def interrupt(process: "subprocess.Popen[str]") -> str:
+def interrupt(process: subprocess.Popen[str]) -> str:
     process.send_signal(signal.SIGINT)
     _, errors = process.communicate(timeout=20)
     assert process.returncode == 130, errors
@@ -81,7 +81,7 @@ def test_a_tail_begins_now(server: Any, store: rewind.Store) -> None:
     interrupt(process)
 
 
-def _shown_within(process: "subprocess.Popen[str]", store: rewind.Store) -> list[int]:
+def _shown_within(process: subprocess.Popen[str], store: rewind.Store) -> list[int]:
 
     store.append("a", NewEvent("T", b"x"))
     assert process.stdout is not None

@@ -36,7 +36,7 @@ class Interrupt:
         self.left, self.below = points, below
 
     def __call__(self, frame, event, function):
-        # From Python 3.14 on, a profiler sees a lock's `__enter__` return before the `with` is set up to release it.
+        # A profiler sees a lock's `__enter__` return before the `with` is set up to release it.
         if event == "c_return" and function.__name__ == "__enter__":
             return
         # A generator is also called when it is collected, and Python ignores an exception there.

@@ -58,7 +58,7 @@ def events(aggregate: UUID | str, *versions: int) -> list[StoredEvent]:
 
 
 def output_of(source: str, env: dict[str, str]) -> str:
-    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", source]  # 3.12 warns of forks with threads
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", source]  # Python warns of forks with threads
     return subprocess.check_output(command, env=env, text=True, stderr=subprocess.STDOUT)
 
 

@@ -1,6 +1,6 @@
 """The TypeScript package as a user gets it: packed, installed, and run against real gateways and nodes.
 
-It needs Node 20 and the npm registry, so a plain `pytest` leaves it out. Run `tox -e typescript`.
+It needs Node.js 26 and the npm registry, so a plain `pytest` leaves it out. Run `tox -e typescript`.
 """
 
 import json
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.timeout(900)
 
 ROOT = Path(__file__).parents[3]
 SHOWN_URL = "http://127.0.0.1:7073"
-STRICT = "--strict --exactOptionalPropertyTypes --noEmit --target es2022 --module nodenext --types node"
+STRICT = "--strict --exactOptionalPropertyTypes --allowImportingTsExtensions --noEmit --module nodenext --types node"
 COMMAND = """
 import { connect } from "rewind-eventstore";
 const outcome = await connect({ urls: process.env.GATEWAY }).handle("zähler-😀", {
@@ -195,11 +195,11 @@ def test_the_guide_compiles_and_prints_what_it_shows(shop, cluster, start_gatewa
     assert [(command, run(shop, command)) for command, _ in steps] == steps
     with rewind.connect(cluster.servers, timeout=60) as store:
         store.append("order-1", rewind.NewEvent("Withdrawn", b"{}", metadata={"ip": "x"}))
-        assert "unknown type Withdrawn" in run(shop, "node --import tsx buy.ts order-1 Bob 500")
+        assert "unknown type Withdrawn" in run(shop, "node buy.ts order-1 Bob 500")
         for field, is_kept in (("$metadata.ip", True), ("buyer", False)):
             store.erase_fields("order-1", rewind.ALL, [field])
-            assert ("Ada" in run(shop, "node --import tsx report.ts")) == is_kept
-    assert run(shop, "node --import tsx readme.ts") == "1 Placed { book: 'Momo' }\n"
+            assert ("Ada" in run(shop, "node report.ts")) == is_kept
+    assert run(shop, "node readme.ts") == "1 Placed { book: 'Momo' }\n"
 
 
 def test_each_language_recognises_the_command_ids_of_the_other(shop, cluster, start_gateway):

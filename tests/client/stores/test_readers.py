@@ -157,7 +157,7 @@ def take_all(error: type[rewind.RewindError], shell: Any, reader: Any) -> list[A
             taken.extend(shell.take(reader, 1))
         except error:
             continue
-        except (StopIteration, StopAsyncIteration):
+        except StopIteration, StopAsyncIteration:
             return taken
 
 

@@ -23,11 +23,11 @@ from installing.deploy_files import (
     reading_through_gateway,
     resource,
 )
-from installing.images import Buildah, Image
+from installing.images import PYTHON, Buildah, Image
 from real_nodes.cluster import WAIT_MAX_S
 from real_nodes.s3_server import BUCKET, running_s3_server, s3_variables
 
-IMAGE_MB_MAX = 250
+ADDED_MB_MAX = 120  # what the image adds to its base
 BACKUP_MANIFEST = MANIFEST.with_name("backup.yaml")
 COUNT_AUTHORITIES = "import ssl; print(len(ssl.create_default_context().get_ca_certs()))"
 APPEND = "rewind --timeout 60 append greetings --type Said --data"
@@ -39,7 +39,7 @@ def image(buildah: Buildah, debian: Path) -> Image:
     base, root = buildah.copy_of(debian)
     shutil.rmtree(root / "var/lib/apt/lists")  # as in Debian's own images
     buildah("config", "--env=CFLAGS=-O0", base)  # Optimizing the native module would take most of a minute.
-    buildah("commit", "--rm", base, "debian:12-slim")
+    buildah("commit", "--rm", base, f"python:{PYTHON}-slim")
     ((build,),) = commands(DOCKERFILE)
     buildah("build", "--pull-never", *build.removeprefix("docker build").split())
     return Image(buildah, "rewind")
@@ -76,7 +76,7 @@ def executed(path: Path, engine: str) -> list[str]:
     return [found[1] for lines in commands(path) for line in lines if (found := re.search(engine + "([^|>]*)", line))]
 
 
-def test_the_image_is_small_has_certificates_but_no_tools_and_is_not_root(image: Image) -> None:
+def test_the_image_is_small_has_certificates_but_no_tools_and_is_not_root(image: Image, debian: Path) -> None:
     with site_of(["n1"]) as site:
         container = container_of(image, site, "n1", {})
 
@@ -85,7 +85,10 @@ def test_the_image_is_small_has_certificates_but_no_tools_and_is_not_root(image:
         assert re.search(r"^CapEff:\s0+$", container.run("cat", "/proc/self/status"), re.MULTILINE)
         assert container.shell("which gcc pip || true", "find /opt/rewind -writable") == ""
         assert int(container.run("python", "-c", COUNT_AUTHORITIES)) > 0
-        assert int(run("du", "-sm", container.root).split()[0]) < IMAGE_MB_MAX
+        size_mb, base_mb = (
+            int(run("du", "-sm", "--exclude=var/lib/apt/lists", root).split()[0]) for root in (container.root, debian)
+        )
+        assert size_mb - base_mb < ADDED_MB_MAX
 
 
 def test_a_container_without_a_key_does_not_serve(image: Image) -> None:

@@ -37,7 +37,7 @@ CLONE = f"{ROOT}:/clone:ro"
 SHARED = ("opt", "usr")  # The machines share these folders, because nothing changes there after the installation.
 INSTALL_PACKAGES = """
 export DEBIAN_FRONTEND=noninteractive
-apt-get install -q -y --no-install-recommends adduser openssl python3-venv strace
+apt-get install -q -y --no-install-recommends adduser openssl strace
 # Prometheus goes without its other dependencies, which are 200 MB of JavaScript for its web pages.
 (cd /tmp && apt-get download prometheus && dpkg --install --force-depends prometheus_*.deb && rm prometheus_*.deb)
 apt-get clean

@@ -21,7 +21,6 @@ pytestmark = pytest.mark.processes
 @pytest.mark.parametrize("archive", sorted(Path(__file__).with_name("released").iterdir()), ids=lambda path: path.name)
 def test_a_released_backup_is_restored_and_takes_tags(make_cluster, tmp_path, archive):
     with tarfile.open(archive) as packed:
-        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian's Python 3.11.2 has none.
         packed.extractall(tmp_path)  # noqa: S202 - The archive is our own.
     cluster, repository = make_cluster(nodes=1, partitions=2), tmp_path / "repository"
 

@@ -205,7 +205,6 @@ def test_events_that_a_released_version_wrote_leave_all_files_after_the_upgrade(
     The word is in the streams `erased`, `truncated` and `deleted`, and in the context `doomed`, deleted after 0.1.0.
     """
     with tarfile.open(Path(__file__).parent / "released" / f"{version}.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian's Python 3.11.2 has none.
         archive.extractall(tmp_path / "cluster")  # noqa: S202 - The archive is our own.
     cluster = make_cluster(partitions=2, program=(*python_with("rewind_node"), "-c", NODE_WITH_SHORT_DELAYS))
     assert len(files_with_word(cluster)) >= 3

@@ -58,7 +58,7 @@ def store(served: RealCluster, bank: ModuleType) -> Iterator[rewind.Store]:
         yield store
 
 
-def program(name: str, served: RealCluster, *arguments: str) -> "subprocess.Popen[str]":
+def program(name: str, served: RealCluster, *arguments: str) -> subprocess.Popen[str]:
     command = [sys.executable, "-u", str(EXAMPLES / f"{name}.py"), "--servers", served.servers, *arguments]
     return subprocess.Popen(dying_with_this_process(command), stdout=subprocess.PIPE, text=True, env=os.environ)
 
@@ -70,7 +70,7 @@ def run(name: str, served: RealCluster, *arguments: str) -> str:
     return output
 
 
-def kill(process: "subprocess.Popen[str]") -> None:
+def kill(process: subprocess.Popen[str]) -> None:
     with process:
         process.kill()
 

@@ -18,12 +18,12 @@ MAILER = Path(__file__).parents[3] / "client" / "examples" / "mailer.py"
 CUSTOMERS = 200
 
 
-def start(cluster: RealCluster, *arguments: str) -> "subprocess.Popen[str]":
+def start(cluster: RealCluster, *arguments: str) -> subprocess.Popen[str]:
     command = [sys.executable, "-u", str(MAILER), "--servers", cluster.servers, *arguments]
     return subprocess.Popen(dying_with_this_process(command), stdout=subprocess.PIPE, text=True, env=os.environ)
 
 
-def kill(process: "subprocess.Popen[str]") -> None:
+def kill(process: subprocess.Popen[str]) -> None:
     with process:
         process.kill()
 

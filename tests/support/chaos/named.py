@@ -4,7 +4,7 @@
 come from a private /etc/hosts. Use it only in a process of its own. That process is the machine `APPLICATION`.
 """
 
-import ctypes
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -22,16 +22,10 @@ from rewind_node.tools.local.local_cluster import HOST, PROGRAM
 
 APPLICATION = "application"
 DOMAIN = "test"
-CLONE_NEWNS, CLONE_NEWNET = 0x20000, 0x40000000  # of <sched.h>
-
-
-def _call(function: str, *arguments: int) -> None:
-    if getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments):
-        raise OSError(ctypes.get_errno(), f"{function} has failed; network namespaces need root")
 
 
 def _isolate(directory: Path) -> None:
-    _call("unshare", CLONE_NEWNS | CLONE_NEWNET)
+    os.unshare(os.CLONE_NEWNS | os.CLONE_NEWNET)
     run("mount", "--make-rprivate", "/")
     NAMESPACES.mkdir(exist_ok=True)
     run("mount", "-t", "tmpfs", "none", str(NAMESPACES))
@@ -88,11 +82,11 @@ class NamedNetwork(Network):
         own = Path("/proc/thread-self/ns/net")
         other = own if machine == APPLICATION else NAMESPACES / self._namespace(machine)
         with own.open() as home, other.open() as away:
-            _call("setns", away.fileno(), CLONE_NEWNET)
+            os.setns(away, os.CLONE_NEWNET)
             try:
                 yield
             finally:
-                _call("setns", home.fileno(), CLONE_NEWNET)
+                os.setns(home, os.CLONE_NEWNET)
 
 
 @dataclass(slots=True)

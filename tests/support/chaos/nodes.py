@@ -66,7 +66,7 @@ class ChaosNode(LocalNode):
     failed_starts: int = 0  # in succession
     lost: str = ""  # why it is out of the run, unless it gets an empty disk
     spare: bool = False  # the machine has no cluster member
-    reader: "subprocess.Popen[bytes] | None" = None  # stands in for journald: `cat` into the log file
+    reader: subprocess.Popen[bytes] | None = None  # stands in for journald: `cat` into the log file
     unread: bool = False  # a fault has killed or stopped the reader, so the log file is incomplete
 
     @property
@@ -345,7 +345,7 @@ class Cluster:
             with local_cluster.fetch(node, "/api/status") as response:
                 status: dict[str, Any] = json.load(response)
                 return status
-        except (OSError, ValueError, HTTPException):
+        except OSError, ValueError, HTTPException:
             return None
 
     def unrepairable(self, node: ChaosNode) -> set[int]:

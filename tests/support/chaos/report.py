@@ -62,7 +62,7 @@ class Row:
     gap_s: float = 0.0
     found: Counter[str] = field(default_factory=Counter)  # by promise
 
-    def add(self, other: "Row") -> None:
+    def add(self, other: Row) -> None:
         """Add another run's statistics for the same kind."""
         self.count += other.count
         self.seconds += other.seconds
@@ -83,7 +83,7 @@ class Row:
         }
 
     @classmethod
-    def of_json(cls, data: dict[str, Any]) -> "Row":
+    def of_json(cls, data: dict[str, Any]) -> Row:
         """Parse the output of `as_json`."""
         counted = data["count"], data["seconds"], data["operations"]
         return cls(*counted, Counter(data["outcomes"]), data["worst_write_gap_s"], Counter(data["found"]))

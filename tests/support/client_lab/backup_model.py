@@ -187,7 +187,7 @@ class Storage(MemoryRepository):
 class Process:
     """One `rewind backup` process: its runtime, its output, and the steps that it runs."""
 
-    model: "Model"
+    model: Model
     ahead_us: int = 0
     points: list = field(default_factory=list)
     warnings: list = field(default_factory=list)

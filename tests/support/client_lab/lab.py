@@ -27,7 +27,7 @@ START_US = 1_000_000_000
 class Watcher:
     """The consumer of a subscription. `take` pops what has come."""
 
-    def __init__(self, lab: "Lab", tail: SubscriptionState, eager: bool) -> None:
+    def __init__(self, lab: Lab, tail: SubscriptionState, eager: bool) -> None:
         self.tail = tail
         self.eager = eager
         self.events: list[Event] = []
@@ -221,7 +221,7 @@ class Lab:
 
     # ── calls ───────────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def connect(self) -> "Lab":
+    def connect(self) -> Lab:
         """Find the map and the default context."""
         asked = [request_types.get_map(10_000_000), request_types.find_context("default", 10_000_000)]
         for request in asked:
@@ -246,16 +246,16 @@ class Lab:
 
     def subscribe(
         self, after: Any = None, types: Any = None, prefix: str = "", *, eager: bool = True, from_leaders: bool = False
-    ) -> "Watcher":
+    ) -> Watcher:
         """Begin a subscription, whose consumer takes what comes at once if it is `eager`."""
         beginning = self.calls.subscribe(after, types, prefix, None, from_leaders=from_leaders)
         return self._watch(beginning, eager)
 
-    def subscribe_stream(self, stream: str, after: Any = 0, *, eager: bool = True) -> "Watcher":
+    def subscribe_stream(self, stream: str, after: Any = 0, *, eager: bool = True) -> Watcher:
         """Begin a subscription to one stream."""
         return self._watch(self.calls.subscribe_stream(stream, after, None), eager)
 
-    def _watch(self, beginning: StartPosition, eager: bool) -> "Watcher":
+    def _watch(self, beginning: StartPosition, eager: bool) -> Watcher:
         for partition, request in beginning.requests():
             beginning.accept(partition, self.ask(request).result)
         return Watcher(self, beginning.subscription(), eager)

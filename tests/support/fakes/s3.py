@@ -20,7 +20,7 @@ def refusal(status: int, code: str, message: str = "Refused.") -> Answer:
 class Request(BaseHTTPRequestHandler):
     """One request, with its `key`, `query` and `body`. Its connection is closed after the answer."""
 
-    server: "FakeS3"
+    server: FakeS3
 
     def do_GET(self) -> None:
         url = urlsplit(self.path)

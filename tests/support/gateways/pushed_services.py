@@ -39,7 +39,7 @@ class Service:
         bound.bind(("127.0.0.1", port))
         return bound
 
-    def start(self) -> "Service":
+    def start(self) -> Service:
         listening = self._bound(self._port_holder.getsockname()[1])
         listening.listen()
         self._sockets = sockets = [listening]

@@ -56,7 +56,7 @@ class View:
         last_positions = {event.stream: event.position for event in self.events}
         return sorted(name for name, position in last_positions.items() if position not in self.deleted_streams)
 
-    def after(self, entry: Entry, context: int) -> "View":
+    def after(self, entry: Entry, context: int) -> View:
         """Return the view after an entry. Raises `AssertionError` if its versions do not continue their streams."""
         if entry.context != context and not records_of(entry, RecordKind.WATERMARK):
             return self
@@ -73,7 +73,7 @@ class View:
                 view = replace(view, events=kept, expired=mark.position)
         return replace(view, within_entry=frozenset(versions))
 
-    def _after_deletion(self, deletion: Deletion) -> "View":
+    def _after_deletion(self, deletion: Deletion) -> View:
         events, deleted_streams, without_id = [], self.deleted_streams, self.without_id
         for event in self.events:
             if event.stream != deletion.stream:

@@ -73,7 +73,7 @@ class ClaimDeliveries:
             return None
         return Kind.EVENT_ORDER, f"{what} before position {before} of the same stream was settled"
 
-    def early_problem(self, lives: Mapping[int, "ClaimDeliveries"]) -> Problem | None:
+    def early_problem(self, lives: Mapping[int, ClaimDeliveries]) -> Problem | None:
         """Return a problem if an event was redelivered before its delay was over. `lives`: the group's, by epoch."""
         last: dict[int, RecordedDelivery] = {}
         for position, epoch in self.reign.given_back.items():

@@ -274,7 +274,7 @@ class History:
         yield from (_line("context", operation) for operation in self.contexts)
 
     @classmethod
-    def of_lines(cls, lines: Iterable[str]) -> "History":
+    def of_lines(cls, lines: Iterable[str]) -> History:
         """Return the history that `lines` wrote."""
         history = cls()
         for line in lines:

@@ -60,7 +60,7 @@ class Case:
     logs: list[StoredLog]
 
     @classmethod
-    def draw(cls, seed: int) -> "Case":
+    def draw(cls, seed: int) -> Case:
         """Return a correct history with its logs."""
         random = Random(seed)
         model = Model(random)

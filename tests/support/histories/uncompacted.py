@@ -48,11 +48,11 @@ class LoggedEvent(NamedTuple):
     metadata: bytes | None
 
     @property
-    def erased(self) -> "LoggedEvent":
+    def erased(self) -> LoggedEvent:
         """The event without its content."""
         return self._replace(id=ERASED_ID, data=b"", metadata=ERASED_METADATA)
 
-    def without(self, fields: Collection[str]) -> "LoggedEvent":
+    def without(self, fields: Collection[str]) -> LoggedEvent:
         """Return the event without some fields."""
         if not fields or self.type.startswith("$"):
             return self
@@ -72,7 +72,7 @@ class Deleted:
 class RecordingStore(Store):
     """A store that adds the entries that it gets to the uncompacted logs."""
 
-    def __init__(self, engine: Tables, logs: "UncompactedLogs") -> None:
+    def __init__(self, engine: Tables, logs: UncompactedLogs) -> None:
         super().__init__(engine)
         self._logs = logs
 
@@ -100,7 +100,7 @@ class UncompactedLogs:
             self._children[partition] = UncompactedLogs()
             self._children[partition].record(log)
 
-    def of(self, partition: int) -> "UncompactedLogs":
+    def of(self, partition: int) -> UncompactedLogs:
         """Return the object that has a partition's entries: this one, unless the cluster was split."""
         return self._children.get(partition, self)
 

@@ -1,22 +1,24 @@
-"""The files of machines and containers: a fresh Debian, and the images that buildah makes of it.
+"""The files of machines and containers: a fresh Debian with Python, and the images that buildah makes of it.
 
-No registry is used: Debian is assembled from its packages.
+No registry is used: Debian is assembled from its packages, and Python comes from conda-forge.
 """
 
 import json
 import os
 import shutil
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from installing.containers import run
 
 # Folders of /usr/share that Debian's slim images lack.
 LEFT_OUT = ("doc", "info", "locale", "man")
+PYTHON = "3.15"
 
 
 def install_debian(root: Path) -> None:
-    """Install Debian 12 into an empty folder. Its pip has the index and the certificates of this machine's."""
+    """Install Debian 12 and Python into an empty folder. Its pip has the index and certificates of this machine's."""
     run(
         *("mmdebstrap", "--variant=minbase", "--dpkgopt=force-unsafe-io", '--aptopt=Acquire::Retries "5"'),
         *('--aptopt=Acquire::Languages "none"', "--skip=cleanup/apt/lists"),
@@ -25,6 +27,14 @@ def install_debian(root: Path) -> None:
         *("bookworm", root),
     )
     root.chmod(0o755)
+    with TemporaryDirectory() as cache:
+        run(
+            *("micromamba", "create", "--quiet", "--yes", "--always-copy", "--no-pyc", "--root-prefix", cache),
+            *("--prefix", root / "opt/python", "--relocate-prefix", "/opt/python"),
+            *("--override-channels", "--channel", "conda-forge", f"python={PYTHON}", "pip"),
+        )
+    for program in ("python3", "pip"):
+        (root / "usr/local/bin" / program).symlink_to(f"/opt/python/bin/{program}")
     settings = ["[global]", "timeout = 120"]
     if certificates := os.environ.get("PIP_CERT"):
         shutil.copy(certificates, root / "etc/pip.crt")

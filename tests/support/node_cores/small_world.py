@@ -34,7 +34,7 @@ class SmallWorld(World):
         super().__init__(seed, Shape(**(shape | changes)), keep_trace=keep_trace)  # type: ignore[arg-type]
         self.events = 0
 
-    def bootstrap(self) -> "SmallWorld":
+    def bootstrap(self) -> SmallWorld:
         """Start everything and let time pass until each partition has a leader and each client its context."""
         self.start()
         for client in self.clients:

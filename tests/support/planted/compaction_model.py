@@ -283,7 +283,7 @@ class ModelReplica:
     def _put_state(self, **changes: int) -> None:
         self.store.put_replica_state(PARTITION, replace(self.store.known_state(PARTITION), **changes))
 
-    def repair(self, index: int, source: "ModelReplica", count: int) -> None:
+    def repair(self, index: int, source: ModelReplica, count: int) -> None:
         """Corrupt an entry and repair it from another replica. If that one's entries are refused, nothing happens."""
         self.store.commit()
         key = layout.U64.pack(self.log.entry(index).index)
@@ -302,7 +302,7 @@ class ModelReplica:
         self.store.commit()
         self._load()
 
-    def _fetch(self, repair: Repair, source: "ModelReplica", count: int) -> None:
+    def _fetch(self, repair: Repair, source: ModelReplica, count: int) -> None:
         if (first := repair.wanted) is not None:
             entries = source.log.slice(first, min(source.log.last_index, first + count), 1 << 20)
             repair.received(first, [entry.data for entry in entries], source.compacted)

@@ -3,7 +3,7 @@
 # It needs Debian's wine, wine64 and binutils, and micromamba and uv. All workarounds for Wine are here.
 set -euo pipefail
 readonly root="$(cd "$(dirname "${BASH_SOURCE[0]}")/../../.." && pwd)" work="$(mktemp -d)"
-readonly version=3.11 # the oldest that is supported; its clock is coarse, and Ctrl-C ends no wait for a lock
+readonly version="$(<"$root/.python-version")"
 export WINEPREFIX="$1" WINEDEBUG=-all WINEDLLOVERRIDES="mscoree,mshtml,winemenubuilder.exe="
 readonly python="$WINEPREFIX/drive_c/Python" extras=backup,bench,gateway,node,sql
 trap 'wineserver --kill || true; rm -rf "$work"' EXIT

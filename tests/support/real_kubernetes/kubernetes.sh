@@ -55,7 +55,7 @@ tools() {
     mkdir -p "$tools/debian"
     apt-get update -qq
     apt-get install -qq -y --no-install-recommends --no-upgrade \
-        ca-certificates iproute2 libseccomp2 nftables openssl python3-venv >/dev/null
+        ca-certificates iproute2 libseccomp2 nftables openssl >/dev/null
     # These are only unpacked, because installing containerd would start it on the host.
     (
         cd "$tools/debian"
@@ -65,9 +65,9 @@ tools() {
     micromamba create --quiet --yes --channel conda-forge --root-prefix "$tools/mamba" --prefix "$tools/conda" \
         "kubernetes-server=$version" "kubernetes-node=$version" "kubernetes-client=$version" \
         "kubernetes-helm=$helm_version" etcd coredns
+    micromamba create --quiet --yes --channel conda-forge --root-prefix "$tools/mamba" --prefix "$tools/python" python=3.15 pip
     rm -rf "$tools/mamba"
-    [[ ! -e ~/.conda/environments.txt ]] || sed -i "\|^$tools/conda\$|d" ~/.conda/environments.txt
-    /usr/bin/python3 -m venv "$tools/pip"
+    [[ ! -e ~/.conda/environments.txt ]] || sed -i "\|^$tools/|d" ~/.conda/environments.txt
     touch "$tools/complete"
 }
 
@@ -76,7 +76,7 @@ pack() {
     local root=$1 archive="$images/${3//[\/:]/_}.tar"
     mkdir -p "$images" "$root.image"
     tar --create --numeric-owner --file "$root.image/layer.tar" --directory "$root" .
-    /usr/bin/python3 - "$root.image" "$(dpkg --print-architecture)" "${@:2}" <<'PYTHON'
+    "$tools/python/bin/python3" - "$root.image" "$(dpkg --print-architecture)" "${@:2}" <<'PYTHON'
 import hashlib, json, pathlib, sys
 
 folder, architecture, dockerfile, *names = sys.argv[1:]
@@ -98,27 +98,24 @@ PYTHON
     rm -rf "$root" "$root.image"
 }
 
-# The image has the Dockerfile's settings, user and /opt/rewind. Its Debian is a copy of the host's Python and of a few
+# The image has the Dockerfile's settings, user and /opt/rewind. Its base is a copy of Python and of a few of the host's
 # commands, which takes seconds. It has no native module unless REWIND_BUILD_NATIVE=1.
 image() {
     (($# >= 2)) || fail "usage: image SOURCE NAME..."
     tools
-    local source=$1 build="$KUBE_HOME/build" root="$KUBE_HOME/build/root" python file
-    python=$(realpath /usr/bin/python3)
+    local source=$1 build="$KUBE_HOME/build" root="$KUBE_HOME/build/root" file
     rm -rf "$build"
-    mkdir -p "$build/source" "$root"/{etc/ssl/certs,usr/{bin,lib/ssl,lib64}}
+    mkdir -p "$build/source" "$root"/{etc,usr/{bin,lib,lib64}}
     ln -s usr/bin usr/lib usr/lib64 "$root"
     cp -R "$source"/{.gitignore,LICENSE,README.md,pyproject.toml,cluster,client,node} "$build/source"
-    /usr/bin/python3 -m venv --without-pip "$root/opt/rewind"
+    "$tools/python/bin/python3" -m venv --without-pip "$root/opt/rewind"
     [[ ${REWIND_BUILD_NATIVE:-} == 1 ]] || export CC=no-compiler
-    "$tools/pip/bin/pip" --python "$root/opt/rewind/bin/python" \
+    "$tools/python/bin/pip" --python "$root/opt/rewind/bin/python" \
         install --quiet --no-cache-dir --disable-pip-version-check "$build/source[node,backup,gateway]"
     find "$root/opt/rewind/bin" -type f -exec sed -i "s|$root||" {} +
-    cp -a "/usr/lib/${python##*/}" "$root/usr/lib"
-    cp -a /usr/bin/python3 "$python" "$root/usr/bin"
+    mkdir -p "$root$tools"
+    cp -a "$tools/python" "$root$tools"
     cp /usr/bin/{bash,cat,cp,date,df,env,grep,id,ls,mkdir,mv,rm,sed,sh,sleep,tar,test,true} "$root/usr/bin"
-    cp /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs"
-    ln -s /etc/ssl/certs/ca-certificates.crt "$root/usr/lib/ssl/cert.pem"
     { find "$root" -type f \( -name '*.so*' -o -path "$root/usr/bin/*" \) -exec ldd {} + 2>/dev/null || true; } |
         grep -oP '\s\K/(usr/)?lib\S+' | sort -u | while read -r file; do install -D "$file" "$root$file"; done
     printf '%s\n' root:x:0:0::/root:/bin/sh rewind:x:10001:10001::/tmp:/usr/sbin/nologin >"$root/etc/passwd"

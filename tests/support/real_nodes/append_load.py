@@ -47,7 +47,7 @@ class AppendLoad:
                 result = await self._store.append(stream, event, expected, timeout_s=self._timeout_s)
             except rewind.OutcomeUnknown:
                 return
-            except (rewind.Unavailable, rewind.Overloaded, rewind.StorageFull):
+            except rewind.Unavailable, rewind.Overloaded, rewind.StorageFull:
                 continue
             assert result.version == version + 1, f"{stream} was at {version}, the append says {result.version}"
             version = result.version

@@ -140,7 +140,7 @@ class RecordedAsyncStore:
         self.recorder = recorder
 
     @classmethod
-    async def open(cls, store: rewind.AsyncStore, record: Record) -> "RecordedAsyncStore":
+    async def open(cls, store: rewind.AsyncStore, record: Record) -> RecordedAsyncStore:
         """Return a store that records."""
         return cls(store, Recorder(record, _number_of_context(await store.contexts())))
 

@@ -24,7 +24,7 @@ class Scenario:
     lines: list[str]
 
     @classmethod
-    def load(cls, path: Path) -> "Scenario":
+    def load(cls, path: Path) -> Scenario:
         """Return the scenario in a file."""
         return cls(path, path.read_text().splitlines())
 

@@ -98,6 +98,6 @@ def _digest_at(host: Host, partition: int, index: int) -> bytes | None:
     try:
         with host.engine.cache.blocking():
             entry = Entry.decode(Store(host.engine).entry(partition, index))
-    except (DamagedError, KeyError):  # A disk that was emptied has no such table.
+    except DamagedError, KeyError:  # A disk that was emptied has no such table.
         return None
     return host.world.uncompacted.history(entry.digest, index)[0].digest

@@ -9,11 +9,8 @@ may differ.
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import pairwise
-from typing import TypeVar
 
 from simulator.plan import Plan
-
-Item = TypeVar("Item")
 
 
 def shrink(plan: Plan, fails: Callable[[Plan], bool], time_left: Callable[[], bool]) -> Plan:
@@ -36,7 +33,7 @@ def _with_fewer_operations(plan: Plan, fails: Callable[[Plan], bool], time_left:
     return replace(plan, operations=kept)
 
 
-def minimise(
+def minimise[Item](
     items: tuple[Item, ...], fails: Callable[[tuple[Item, ...]], bool], time_left: Callable[[], bool]
 ) -> tuple[Item, ...]:
     """Return a part of `items` that still `fails`, of which no single one can be left out unless the time ran out."""
@@ -54,7 +51,7 @@ def minimise(
     return items
 
 
-def _without_a_part(
+def _without_a_part[Item](
     items: Sequence[Item], parts: int, fails: Callable[[tuple[Item, ...]], bool], time_left: Callable[[], bool]
 ) -> tuple[Item, ...] | None:
     bounds = [len(items) * part // parts for part in range(parts + 1)]

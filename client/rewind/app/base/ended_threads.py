@@ -33,7 +33,7 @@ ENDING_MAX_S = 1.0  # A thread that takes longer to end is closing a connection 
 class Anchor:
     """The stand-in for all objects that one thread's calls have made."""
 
-    cycle: "Anchor | None" = None
+    cycle: Anchor | None = None
 
 
 # A job that catches the application's errors must hold this in a local variable, so that their tracebacks refer to it.

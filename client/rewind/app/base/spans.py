@@ -2,12 +2,9 @@
 
 from collections.abc import Awaitable
 from contextlib import suppress
-from typing import TypeVar
 
 from rewind.app.base.runtimes import Runtime
 from rewind.events import Event
-
-T = TypeVar("T")
 
 
 class _StandInError(Exception):
@@ -17,7 +14,7 @@ class _StandInError(Exception):
     """
 
 
-async def in_span(runtime: Runtime, cause: Event | None, work: Awaitable[T]) -> T:
+async def in_span[T](runtime: Runtime, cause: Event | None, work: Awaitable[T]) -> T:
     """Await work within a span that is linked to the append of its cause, if the store has tracing."""
     if cause is None or runtime.open_span is None:
         return await work

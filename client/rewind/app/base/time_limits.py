@@ -6,14 +6,12 @@ import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from rewind.app.base.runtimes import Asyncio, Runtime, run_in_own_thread
 from rewind.engine.clock import time_limit_s
 from rewind.errors import DeadlineExceeded
 from rewind_cluster.util.interruptible import InterruptibleFuture
-
-T = TypeVar("T")
 
 OVERDUE_MAX = 32  # Each overdue call holds a thread and a connection, so such calls must not pile up during an outage.
 
@@ -25,7 +23,7 @@ class TimeLimits:
         self._is_asyncio = isinstance(runtime, Asyncio)
         self._overdue: set[object] = set()
 
-    async def run(self, work: Callable[[], Coroutine[Any, Any, T]], timeout_s: float, whom: str) -> T:
+    async def run[T](self, work: Callable[[], Coroutine[Any, Any, T]], timeout_s: float, whom: str) -> T:
         """Return the result of `work()`, or raise a `DeadlineExceeded` that names `whom` it has waited for."""
         if len(self._overdue) >= OVERDUE_MAX:
             raise DeadlineExceeded(f"{whom} was not asked, because {OVERDUE_MAX} earlier calls still wait")
@@ -40,7 +38,7 @@ class TimeLimits:
         raise DeadlineExceeded(f"{whom} has not answered in time")
 
 
-def _in_thread(work: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> Future[T]:
+def _in_thread[T](work: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> Future[T]:
     result: InterruptibleFuture[T] = InterruptibleFuture()
 
     def run(futures: list[Future[T]]) -> None:
@@ -57,7 +55,7 @@ def _in_thread(work: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> 
     return result
 
 
-async def _in_task(work: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> asyncio.Task[T]:
+async def _in_task[T](work: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> asyncio.Task[T]:
     task = asyncio.create_task(work())
     task.add_done_callback(lambda _: task.cancelled() or task.exception())  # Otherwise asyncio logs a late error.
     try:

@@ -53,7 +53,7 @@ class Timer:
         check_datetime(f"the time of timer {self.name!r}", self.at, ": for a duration, use Timer.after")
 
     @staticmethod
-    def after(name: str, delay: timedelta) -> "Timer":
+    def after(name: str, delay: timedelta) -> Timer:
         """Return what sets the timer `name` for `delay` after the decision. Its `at` has no meaning.
 
         A timer that repeats in this way drifts, and skips the periods in which no worker ran.
@@ -63,12 +63,12 @@ class Timer:
         return _After(name, EPOCH, delay)
 
     @staticmethod
-    def cancel(name: str) -> "Timer":
+    def cancel(name: str) -> Timer:
         """Return what cancels the timer `name` in a decision. It has no effect if the timer is not set."""
         return _Cancel(name, EPOCH)
 
     @staticmethod
-    def keep() -> "Timer":
+    def keep() -> Timer:
         """Return what writes the pending timers again, so that a truncation before the decision keeps them.
 
         The timers inherit this command's metadata. Do not set them again from `pending()`, which could fire one twice.
@@ -175,6 +175,6 @@ def timers_in(event: Event) -> dict[str, datetime]:
         return {}
     try:
         return {name: check_datetime(name, at) for name, at in _decode(event.data).items()}
-    except (msgspec.DecodeError, ValueError, InvalidArgument):
+    except msgspec.DecodeError, ValueError, InvalidArgument:
         log.warning("event %d of stream %r is no valid list of timers, so it sets none", event.version, event.stream)
         return {}

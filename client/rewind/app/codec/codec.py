@@ -3,7 +3,7 @@
 from codecs import BOM_UTF8
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 from uuid import UUID
 
 import msgspec
@@ -29,15 +29,10 @@ from rewind.events import TIMERS_TYPE, Event, NewEvent
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
-E = TypeVar("E")
-A = TypeVar("A")
-B = TypeVar("B")
-C = TypeVar("C")
-D = TypeVar("D")
 Metadata = Mapping[str, Any] | None
 
 
-class Codec(Generic[E]):
+class Codec[E]:
     """Stores the dataclasses, msgspec structs and pydantic models of a union as JSON.
 
     Usually the union is all that you give, as in `Codec(Placed | Paid)`. Each object is then stored as an event whose
@@ -141,13 +136,13 @@ class Codec(Generic[E]):
         self.skipped_types = frozenset({TIMERS_TYPE, *skipped, *(() if is_strict else definition.left_out)})
 
     @staticmethod
-    def _derive(definition: Definition, *, accepts_erased: bool, is_strict: bool = False) -> "Codec[Any]":
+    def _derive(definition: Definition, *, accepts_erased: bool, is_strict: bool = False) -> Codec[Any]:
         codec: Codec[Any] = object.__new__(Codec)
         codec.accepts_erased = accepts_erased
         codec._adopt(definition, is_strict=is_strict)
         return codec
 
-    def __or__(self, other: "Codec[A]") -> "Codec[E | A]":
+    def __or__[A](self, other: Codec[A]) -> Codec[E | A]:
         """Return a codec for the classes of both. Each class keeps its settings, and so its stored bytes and tags.
 
         An erased event is accepted only if the codec that has its type has `Erased`. Raises `InvalidArgument` if a
@@ -159,16 +154,16 @@ class Codec(Generic[E]):
         return self._derive(definition, accepts_erased=self.accepts_erased or other.accepts_erased)
 
     @overload
-    def only(self, a: "TypeForm[A]", /) -> "Codec[A]": ...
+    def only[A](self, a: "TypeForm[A]", /) -> Codec[A]: ...
     @overload
-    def only(self, a: "TypeForm[A]", b: "TypeForm[B]", /) -> "Codec[A | B]": ...
+    def only[A, B](self, a: "TypeForm[A]", b: "TypeForm[B]", /) -> Codec[A | B]: ...
     @overload
-    def only(self, a: "TypeForm[A]", b: "TypeForm[B]", c: "TypeForm[C]", /) -> "Codec[A | B | C]": ...
+    def only[A, B, C](self, a: "TypeForm[A]", b: "TypeForm[B]", c: "TypeForm[C]", /) -> Codec[A | B | C]: ...
     @overload
-    def only(
+    def only[A, B, C, D](
         self, a: "TypeForm[A]", b: "TypeForm[B]", c: "TypeForm[C]", d: "TypeForm[D]", /
-    ) -> "Codec[A | B | C | D]": ...
-    def only(self, *classes: Any) -> "Codec[Any]":
+    ) -> Codec[A | B | C | D]: ...
+    def only(self, *classes: Any) -> Codec[Any]:
         """Return a codec for some of the classes, with their settings. Type checkers take up to four, or a union.
 
         A reader skips the other stored names of this codec without decoding them, and still fails at an unknown name.
@@ -184,14 +179,14 @@ class Codec(Generic[E]):
         kept, accepts_erased = [cls for cls in members if cls not in (Erased, Tombstone)], Erased in members
         return self._derive(self._definition.narrow(kept, accepts_erased=accepts_erased), accepts_erased=accepts_erased)
 
-    def _strict(self) -> "Codec[E]":
+    def _strict(self) -> Codec[E]:
         """Return the codec for commands, which fails at an event that `only` has left out."""
         if not self._definition.is_narrowed:
             return self
         return self._derive(self._definition, accepts_erased=self.accepts_erased, is_strict=True)
 
     @cached_property
-    def _widened(self) -> "Codec[Any]":
+    def _widened(self) -> Codec[Any]:
         """The codec that leaves out no class."""
         return self._derive(self._definition.whole(), accepts_erased=self.accepts_erased)
 

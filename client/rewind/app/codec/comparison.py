@@ -219,7 +219,7 @@ def _is_same_scalar(value: Any, copy: Any) -> bool:
     if isinstance(copy, str) and isinstance(value, _PARSED):
         try:
             copy = msgspec.convert(copy, Decimal if isinstance(value, _NUMBERS) else type(value))
-        except (msgspec.ValidationError, TypeError):
+        except msgspec.ValidationError, TypeError:
             return True
     if isinstance(value, _NUMBERS) and isinstance(copy, _NUMBERS):
         return _is_same_number(value, copy)

@@ -26,7 +26,7 @@ class Parts(tuple[Any, ...]):  # noqa: SLOT001 - a tuple can have no slot for `p
     places: tuple[str, ...]
 
     @classmethod
-    def of(cls, placed: Iterable[tuple[str, object]]) -> "Parts":
+    def of(cls, placed: Iterable[tuple[str, object]]) -> Parts:
         """Return the parts for pairs of a place and an object."""
         by_place = dict(placed)
         parts = cls(by_place.values())

@@ -36,7 +36,7 @@ class SplitEvent(UndecodableEvent):
     parts: Parts
 
     @classmethod
-    def of(cls, event: Event, parts: Parts) -> "SplitEvent":
+    def of(cls, event: Event, parts: Parts) -> SplitEvent:
         """Return the error for an event. The parts are not among its arguments, which would be logged."""
         error = cls(event.stream, event.version, event.type, "is split into several objects: use `decode_all`")
         error.parts = parts

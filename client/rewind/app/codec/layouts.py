@@ -33,7 +33,7 @@ class Slot:
         self._schema, self._references = schema, references
 
     @cached_property
-    def layout(self) -> "Layout":
+    def layout(self) -> Layout:
         """The layout of its value. It is made on demand, because a class may contain itself."""
         return Layout(self._schema, self._references)
 

@@ -35,7 +35,7 @@ def parse(data: bytes) -> Any:
     """Return parsed JSON, or None. The standard library is slower, but also accepts `NaN`, as pydantic does."""
     try:
         return msgspec.json.decode(data)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         with suppress(ValueError, RecursionError):
             return json.loads(data)
     return None

@@ -26,11 +26,11 @@ def serialize(value: Any, *, omit_unset: bool) -> bytes:
     """Return an object as JSON. `omit_unset` leaves out the fields of a pydantic model that a reader can restore."""
     if not hasattr(value, "model_dump_json"):
         return _encode(value)
-    text: str
-    if omit_unset:
-        text = _with_changed_fields_set(value).model_dump_json(by_alias=True, round_trip=True, exclude_unset=True)
-    else:
-        text = value.model_dump_json(by_alias=True, round_trip=True)
+    text: str = (
+        _with_changed_fields_set(value).model_dump_json(by_alias=True, round_trip=True, exclude_unset=True)
+        if omit_unset
+        else value.model_dump_json(by_alias=True, round_trip=True)
+    )
     return text.encode()
 
 

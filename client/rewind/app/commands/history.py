@@ -5,7 +5,6 @@ The later events are read too, though not decoded, because an imported stream ma
 
 import math
 from datetime import datetime
-from typing import TypeVar
 
 from rewind.app.base.deadline import Deadline
 from rewind.app.base.runtimes import Runtime
@@ -16,9 +15,6 @@ from rewind.arguments import VERSION_MAX, check_stream, check_until
 from rewind.errors import EventsDeleted, InvalidArgument
 from rewind.events import Event, marks_imported_gap
 from rewind_cluster.names import shown
-
-S = TypeVar("S")
-E = TypeVar("E")
 
 
 class _Search:
@@ -44,7 +40,7 @@ class _Search:
         return self.found is not None
 
 
-async def load_past(
+async def load_past[S, E](
     runtime: Runtime,
     model: Model[S, E],
     stream: str,

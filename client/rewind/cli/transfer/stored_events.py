@@ -8,7 +8,6 @@ for the buffer, streams are read one by one.
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from rewind.aio.store import AsyncStore
 from rewind.errors import DeadlineExceeded, EventsDeleted
@@ -18,8 +17,6 @@ KEPT_EVENTS_MAX = 65_536  # the buffer holds one chunk of 4,096 events from each
 KEPT_BYTES_MAX = 32 * 1024 * 1024  # the buffered events' data is limited too
 
 StreamVersion = tuple[str, int]  # a stream and a version
-
-T = TypeVar("T")
 
 
 class StoredEvents:
@@ -78,7 +75,7 @@ class StoredEvents:
             except EventsDeleted:
                 after = None
 
-    async def _with_retries(self, read: Callable[[], Awaitable[T]]) -> T:
+    async def _with_retries[T](self, read: Callable[[], Awaitable[T]]) -> T:
         while True:
             try:
                 return await read()

@@ -13,7 +13,7 @@ from operator import add, attrgetter, iadd
 from typing import TYPE_CHECKING, Any, Protocol
 from weakref import ref
 
-from rewind.core.base.requests import Call, Result
+from rewind.core.base.requests import Call
 from rewind.events import AppendResult, NewEvent
 from rewind.tokens import Origin
 from rewind_cluster.batches import AppendRun
@@ -59,7 +59,7 @@ class AppendAttempt:
 class Deduplicator(Protocol):
     """Recognizes an application's retry of an append."""
 
-    def record_unknown(self, append: "Append", caller: object) -> None:
+    def record_unknown(self, append: Append, caller: object) -> None:
         """Record that a caller got `OutcomeUnknown` for an append."""
 
 
@@ -72,7 +72,7 @@ class GuessedVersion(int):
     era: int
 
 
-class Append(Call[Result]):
+class Append[Result = Any](Call[Result]):
     """One append, of about `size` bytes. `many`: its result is a list, one item per part.
 
     Nearly all appends have one event. It is kept in `single`, as a row that is put into columns only when it is sent.

@@ -11,10 +11,9 @@ event:
 """
 
 from collections import deque
-from typing import Generic
 
 from rewind.core.groups.report import NEVER_US, Reporting
-from rewind.core.groups.window import E, EventState, OpenEvent
+from rewind.core.groups.window import EventState, OpenEvent
 
 # A suspect is isolated, and a claim with suspects delivers serially, for this long. That covers some hundred events,
 # more than an owner settles between two reports.
@@ -25,7 +24,7 @@ CALL_US = 5_000_000
 SERIAL_NOT_BEGUN, SERIAL_OVER = NEVER_US, 0  # `serial_until_us` before and after the period of serial delivery
 
 
-class PoisonGuard(Generic[E]):
+class PoisonGuard[E: OpenEvent]:
     """The state of these rules for one claim. The claim uses the fields directly, to save calls for each event."""
 
     def __init__(self, *, has_suspects: bool) -> None:

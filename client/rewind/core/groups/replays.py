@@ -15,7 +15,7 @@ from collections import deque
 
 from rewind.core.groups.poison import CALL_US
 from rewind.core.groups.report import NEVER_US, Report
-from rewind.core.groups.window import E, EventState, OpenEvent
+from rewind.core.groups.window import EventState, OpenEvent
 from rewind_cluster.protocol.group_messages import SettledIs
 
 REPLAYS_MAX = 16  # this many parked events are being read or delivered at once
@@ -56,7 +56,7 @@ class Replays:
         """Whether a new event, if there is one, goes before the next replay."""
         return self._has_had_turn or self._is_in_flight
 
-    def yield_turn(self, ready: deque[E]) -> bool:
+    def yield_turn[E: OpenEvent](self, ready: deque[E]) -> bool:
         """Move the first new event in `ready` ahead of the replays, and return whether there was a new event."""
         if new := next((held for held in ready if not held.replayed), None):
             ready.remove(new)

@@ -15,7 +15,6 @@ from collections import deque
 from dataclasses import dataclass
 from enum import Enum
 from itertools import pairwise
-from typing import Generic, TypeVar
 
 from msgspec.structs import replace
 
@@ -95,15 +94,12 @@ class OpenEvent:
     batch_size: int = 0  # 0 unless `poll` has delivered it
 
 
-E = TypeVar("E", bound=OpenEvent)
-
-
 def content_bytes(event: Event) -> int:
     """Return the size of an event's data and metadata."""
     return len(event.data) + len(event.packed_metadata or b"")
 
 
-class Window(Generic[E]):
+class Window[E: OpenEvent]:
     """The open events of a claim: about `size` at most, and twice as many while backlogs are read.
 
     `open`: the events by position. `queues`: the events of each stream, of which only the first can be delivered.

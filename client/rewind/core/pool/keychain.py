@@ -50,7 +50,7 @@ class Keychain:
         listed = list(self._listed.values())  # a copy, because other threads of a gateway ask too
         return tuple(dict.fromkeys([*(key for keys in listed for key in keys), *self._unlisted]))
 
-    def copy(self) -> "Keychain":
+    def copy(self) -> Keychain:
         """Return a keychain for another core of the same store, with what this one has learnt."""
         other = Keychain(self._credentials)
         other._unlisted = list(self.cluster_keys)

@@ -71,7 +71,7 @@ class Conflict:
     after: int = 0
 
     @classmethod
-    def of(cls, send_epoch: SendEpoch, single: AppendRun, context: int, low: int, mismatch: Mismatch) -> "Conflict":
+    def of(cls, send_epoch: SendEpoch, single: AppendRun, context: int, low: int, mismatch: Mismatch) -> Conflict:
         """Return the refusal of one append. It keeps fingerprints, to find out later whether the events are stored."""
         parts = []
         if single.streams and not mismatch.is_of_condition:  # A condition fails only if all versions are as expected.

@@ -387,7 +387,7 @@ class GroupState:
         return ENCODER.encode((*fields, *waits) if any(waits) else fields)
 
     @classmethod
-    def unpack(cls, packed: bytes) -> "GroupState":
+    def unpack(cls, packed: bytes) -> GroupState:
         """Return a stored state, or raise `DamagedError`."""
         try:
             checkpoint, owner, epoch, max_attempts, settled, failed, parked, *waits = msgpack.unpackb(packed)

@@ -25,7 +25,7 @@ class Mismatch(NamedTuple):
     duplicate_id: str = ""  # the ID, in hex, of an event of the request that is stored with other content
 
     @classmethod
-    def of(cls, refusal: Refusal) -> "Mismatch":
+    def of(cls, refusal: Refusal) -> Mismatch:
         """Return the reason of a logged refusal. The record has no code, so its other fields tell the case."""
         if not refusal.stream:
             code = Code.CONDITION_FAILED if refusal.actual else Code.UNDECIDED

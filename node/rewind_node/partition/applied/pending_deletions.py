@@ -77,7 +77,7 @@ class PendingDeletions(msgspec.Struct, frozen=True, array_like=True):
         """Return the index of the snapshot before which all deletions are gone from a cluster."""
         return self.snapshot if cluster_id == self.cluster_id else 0
 
-    def after_deletion(self, index: int, timestamp: int, context_deleted_at: int = 0) -> "PendingDeletions":
+    def after_deletion(self, index: int, timestamp: int, context_deleted_at: int = 0) -> PendingDeletions:
         """Return the state after an entry with a deletion or a watermark."""
         contexts, first = self.contexts, min(self.first or timestamp, context_deleted_at or timestamp)
         if context_deleted_at and len(contexts) < CONTEXTS_MAX:
@@ -86,7 +86,7 @@ class PendingDeletions(msgspec.Struct, frozen=True, array_like=True):
             contexts = (*contexts[:-1], (index, min(contexts[-1][1], context_deleted_at)))
         return replace(self, first=first, since=self.since or timestamp, last=index, contexts=contexts)
 
-    def after_gone(self, gone: Gone) -> "PendingDeletions":
+    def after_gone(self, gone: Gone) -> PendingDeletions:
         """Return the state after a `GONE`."""
         is_inherited = gone.cluster_id != self.cluster_id
         # A `GONE` for an older snapshot is ignored even if the newer one is an ancestor's. `contexts` has lost its
@@ -102,7 +102,7 @@ class PendingDeletions(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.msgpack.encode(self)
 
     @classmethod
-    def unpack(cls, packed: bytes) -> "PendingDeletions":
+    def unpack(cls, packed: bytes) -> PendingDeletions:
         """Return the state that `pack` has encoded, or the initial one for no bytes. Raises `DamagedError`."""
         try:
             return _decode(packed) if packed else cls()

@@ -36,7 +36,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True):
     positions: dict[int, int]  # the newest position of each context that has had events
     pending: PendingDeletions = PendingDeletions()
 
-    def differences(self, other: "Snapshot") -> list[str]:
+    def differences(self, other: Snapshot) -> list[str]:
         """Return the names of the fields in which two snapshots differ."""
         return [name for name in self.__struct_fields__ if _pack(getattr(self, name)) != _pack(getattr(other, name))]
 

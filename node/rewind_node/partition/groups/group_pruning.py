@@ -14,7 +14,6 @@ refused at a limit. Its state then differs from the inherited log snapshots, and
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator
-from typing import TypeVar
 
 from rewind_cluster.cluster_map import ClusterMap
 from rewind_cluster.entry import Entry
@@ -26,8 +25,6 @@ from rewind_node.partition.reads.range_reader import RangeReader
 from rewind_node.storage.base.page_cache import WAITING
 
 LOOKUPS_PER_TURN = 32  # Each lookup may read an entry of a megabyte.
-
-T = TypeVar("T")
 
 
 class GroupPruner:
@@ -84,7 +81,7 @@ class GroupPruner:
             foreign = yield from self._when_cached(self._foreign_backlogs, context, state)
             yield pack_operation(Prune(context, group, missing, foreign))
 
-    def _when_cached(self, read: Callable[..., T], *arguments: object) -> Generator[bytes, None, T]:
+    def _when_cached[T](self, read: Callable[..., T], *arguments: object) -> Generator[bytes, None, T]:
         """Return the result of a lookup, and pause while it waits for the disk."""
         while (result := self._index.engine.cache.attempt(self, read, *arguments)) is WAITING:
             yield b""

@@ -128,14 +128,14 @@ class Selection:
     query: Query | None = field(default=None, compare=False)
 
     @classmethod
-    def of(cls, query: Query, prefix: str) -> "Selection":
+    def of(cls, query: Query, prefix: str) -> Selection:
         """Return the filter of a query."""
         if query.matches_all:
             return cls(None, prefix)
         return cls(None, prefix, query, query) if query.tagged else cls(frozenset(query.types), prefix, None, query)
 
     @classmethod
-    def check(cls, types: list[str] | None, prefix: str, query: QueryRows | None = None) -> "Selection":
+    def check(cls, types: list[str] | None, prefix: str, query: QueryRows | None = None) -> Selection:
         """Return a client's filter, validated, or raise `InvalidArgumentError` or `TooLargeError`."""
         if prefix:
             check_stream_name(prefix)

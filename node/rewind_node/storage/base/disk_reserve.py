@@ -70,7 +70,7 @@ class DiskSpace:
         """Whether clients may delete. They must leave room for the snapshot that compaction needs."""
         return self.free_bytes >= self.reserve_bytes * 3 // 8
 
-    def without(self, size: int) -> "DiskSpace":
+    def without(self, size: int) -> DiskSpace:
         """Return the space that is left once so many bytes are written."""
         return DiskSpace(max(0, self.free_bytes - size), self.reserve_bytes)
 

@@ -40,7 +40,7 @@ def holds_all_pages(file: Path, page_bytes: int) -> bool:
     descriptor = os.open(file, os.O_RDONLY)
     try:
         return _Walk(descriptor, page_bytes).holds_all_pages()
-    except (error, IndexError):  # A page is malformed.
+    except error, IndexError:  # A page is malformed.
         return False
     finally:
         os.close(descriptor)

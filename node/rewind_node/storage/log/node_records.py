@@ -1,7 +1,6 @@
 """Records in the table `node` that a node can do without: a corrupt one counts as missing."""
 
 from contextlib import suppress
-from typing import TypeVar
 
 from rewind_cluster.errors import DamagedError, ProtocolError
 from rewind_cluster.lineage import decode
@@ -9,19 +8,17 @@ from rewind_cluster.wire import ENCODER
 from rewind_node.storage.base.layout import CONTEXT_KEYS_END, NODE, has_valid_checksum
 from rewind_node.storage.log.store import Store
 
-T = TypeVar("T")
 
-
-def read_record(store: Store, key: str, kind: type[T], *, if_corrupt: T | None = None) -> T | None:
+def read_record[T](store: Store, key: str, kind: type[T], *, if_corrupt: T | None = None) -> T | None:
     """Return the record under a key, or None if there is none."""
     try:
         packed = store.node_value(key)
         return None if packed is None else decode(f"the row {key}", packed, kind)
-    except (DamagedError, ProtocolError):
+    except DamagedError, ProtocolError:
         return if_corrupt
 
 
-def read_records(store: Store, prefix: str, kind: type[T]) -> list[T]:
+def read_records[T](store: Store, prefix: str, kind: type[T]) -> list[T]:
     """Return the records whose keys begin with `prefix`."""
     records = (read_record(store, key.decode(errors="replace"), kind) for key in _keys(store, prefix))
     return [record for record in records if record is not None]

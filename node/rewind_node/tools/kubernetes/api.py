@@ -132,5 +132,5 @@ class Api:
 def _field(text: str, name: str) -> str:
     try:
         return str(json.loads(text)[name])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return ""

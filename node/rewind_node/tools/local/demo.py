@@ -175,7 +175,7 @@ def _messages(output: IO[bytes]) -> Iterator[dict[str, Any]]:
             raise DemoError(f"rewind import printed invalid JSON: {line[:80]!r}") from None
 
 
-def _read_lines(output: IO[bytes], lines: "SimpleQueue[bytes]") -> None:
+def _read_lines(output: IO[bytes], lines: SimpleQueue[bytes]) -> None:
     with suppress(ValueError):  # the command was killed and its output closed
         for line in output:
             lines.put(line)

@@ -90,7 +90,7 @@ class Histories:
         """The number of events."""
         return sum(map(len, self._digests.values())) // DIGEST_BYTES
 
-    def compare(self, actual: "Histories") -> Comparison:
+    def compare(self, actual: Histories) -> Comparison:
         """Return how `actual` differs from these expected histories."""
         lost = duplicated = out_of_order = 0
         for stream in self.names | actual.names:

@@ -58,7 +58,7 @@ class Catalog:
                 known[parts[1]].add([file])
         self.chains += [chain for chain in chains_in(listing) if chain.name not in known]
 
-    def contradicts(self, earlier: "Catalog") -> bool:
+    def contradicts(self, earlier: Catalog) -> bool:
         """Return whether files of an earlier listing are gone or replaced, or that listing had missed some."""
         chains = {chain.name: chain for chain in self.chains}
         return any(

@@ -7,7 +7,7 @@ incremental file names its parent. A source is one such file and its ancestors, 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor, Future
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from rewind_cluster.backups.chains import Chain
 from rewind_cluster.backups.errors import DamagedFileError
@@ -24,9 +24,6 @@ from rewind_cluster.records import RecordBatch, RecordKind, iterate_body, unpack
 FILES_AHEAD = 8  # Files are opened in parallel, because a chain has thousands and S3 takes long for each.
 RANGES_AHEAD = 3  # This many ranges of up to 8 MiB are fetched while entries are applied.
 SAMPLED_BLOCKS = 64  # Each has about 1 MiB at most, so compressing them takes a second or two.
-
-A = TypeVar("A")
-B = TypeVar("B")
 
 
 class Plan(NamedTuple):
@@ -148,7 +145,7 @@ class Source:
     def _open_again(self, name: FileName) -> BackupFile:
         return self.last_file if name == self.last_file.name else self._open(name)
 
-    def _map(self, function: Callable[[A], B], items: Iterable[A], ahead_max: int) -> Iterator[B]:
+    def _map[A, B](self, function: Callable[[A], B], items: Iterable[A], ahead_max: int) -> Iterator[B]:
         """Yield the results in order. The read-ahead starts small, because a standby often needs only a few."""
         if self._executor is None:
             yield from map(function, items)

@@ -9,7 +9,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import reduce
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -21,7 +21,6 @@ from pydantic import AnyUrl, BaseModel, Field, Json, PlainSerializer, RootModel,
 from rewind import ALL, Event, InvalidArgument, NewEvent
 from rewind.app import Codec, Commands, Erased, UndecodableEvent
 
-T = TypeVar("T")
 OSLO = ZoneInfo("Europe/Oslo")
 Side = Enum("Side", {"LEFT": "left"})
 Hand = Enum("Hand", {"LEFT": "left"})
@@ -47,7 +46,7 @@ class Open(BaseModel, extra="allow"):
     cached: int = Field(0, exclude=True)
 
 
-class Box(BaseModel, Generic[T]):
+class Box[T](BaseModel):
     item: T
 
 

@@ -3,7 +3,7 @@
 from collections import OrderedDict
 from dataclasses import dataclass, field, make_dataclass
 from ipaddress import IPv4Address
-from typing import Annotated, Any, Final, Generic, NewType, TypeVar
+from typing import Annotated, Any, Final, NewType
 from uuid import UUID
 
 import msgspec
@@ -14,12 +14,11 @@ from app_examples.id_types import Key, Name, Number
 from rewind import Event, InvalidArgument, Match, NewEvent
 from rewind.app import Codec, Commands, UndecodableEvent
 
-T = TypeVar("T")
 TEXT = "43ecf5b4-0566-4c4c-8a75-041ec0d59520"
 ADDRESS = IPv4Address("192.0.2.1")
 
 
-class Typed(str, Generic[T]):
+class Typed[T](str):
     __slots__ = ()
 
 

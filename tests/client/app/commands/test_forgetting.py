@@ -383,6 +383,21 @@ def test_a_path_leads_through_a_root_model(store, path):
     assert matched(commands(store, codec).forget("customer:7")) == {"a": {"parcels.address": 1}}
 
 
+def test_a_constructor_may_be_annotated_with_names_that_only_type_checkers_import(store):
+    @dataclass(init=False)
+    class Named:
+        customer: int
+        name: str | None = None
+
+        def __init__(self, customer: Unimported, name=None):  # noqa: F821
+            self.customer, self.name = customer, name
+
+    codec = Codec(Named, tags={"customer": "customer"}, personal={Named: {"name": "customer"}})
+    write(store, "a", NewEvent("Named", b'{"customer":7,"name":"Ada"}'))
+
+    assert matched(commands(store, codec).forget("customer:7")) == {"a": {"name": 1}}
+
+
 def test_mistakes_are_refused(store):
     mistakes = [
         ("no field that Placed", lambda: codec_with({Placed: {"nmae": "customer"}})),

@@ -7,7 +7,7 @@ from dataclasses import field, make_dataclass
 from itertools import count
 from random import Random
 from types import new_class
-from typing import Annotated, Generic, NewType, TypeVar
+from typing import Annotated, Generic, NewType, TypeAliasType, TypeVar
 from uuid import UUID
 
 import msgspec
@@ -18,7 +18,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from long_runs import scaled
 from pydantic.alias_generators import to_camel, to_pascal
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 from rewind import Event, InvalidArgument, NewEvent
 from rewind.app import Codec, Commands, UndecodableEvent

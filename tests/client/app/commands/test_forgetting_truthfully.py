@@ -4,7 +4,7 @@ import asyncio
 import enum
 from dataclasses import dataclass, field
 from datetime import date
-from typing import Annotated, Any, Generic, NewType, TypeVar
+from typing import Annotated, Any, NewType
 from uuid import UUID, uuid4
 
 import msgspec
@@ -19,7 +19,6 @@ from rewind import InvalidArgument, NewEvent
 from rewind.app import AsyncCommands, Codec, Commands, UndecodableEvent
 from rewind.app.commands.forgetting import search
 
-T = TypeVar("T")
 TAGS = {"customer": "customer"}
 
 
@@ -41,7 +40,7 @@ class Street(msgspec.Struct, rename="camel"):
     street_name: str | None = None
 
 
-class Box(msgspec.Struct, Generic[T]):
+class Box[T](msgspec.Struct):
     content: T
 
 

@@ -116,7 +116,7 @@ class Operator:
 
 
 @contextmanager
-def _running(command: Sequence[str], log: Path) -> Iterator["subprocess.Popen[bytes]"]:
+def _running(command: Sequence[str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
     with (
         log.open("ab") as file,
         subprocess.Popen(dying_with_this_process(command), stdout=file, stderr=file) as process,

@@ -14,7 +14,7 @@ from chaos.fleet import Fleet
 from chaos.network import Network
 from chaos.nodes import ChaosNode, Cluster
 
-Course = Generator[float, None, None]
+Course = Generator[float]
 
 
 class Capability(StrEnum):

@@ -33,7 +33,7 @@ class Row(NamedTuple):
     tags: list[str]
 
     @classmethod
-    def of(cls, event: Event) -> "Row":
+    def of(cls, event: Event) -> Row:
         """Return an event's row."""
         return cls(event.stream, str(event.id), event.type, event.data, list(event.tags))
 

@@ -100,7 +100,7 @@ class Subscriber:
         self._application.recorder.fail_scan(tag, error)
         self._application.later(AGAIN_US, self.begin)
 
-    def _new_life(self, tail: SubscriptionState, tag: Tag, begun_us: int) -> "Life":
+    def _new_life(self, tail: SubscriptionState, tag: Tag, begun_us: int) -> Life:
         return Life(self._application, self._operation, tail, tag, begun_us, self.kept, self._keep)
 
     def _open(self, beginning: StartPosition, tag: Tag, begun_us: int) -> None:
@@ -118,11 +118,11 @@ class Subscriber:
         elif open_ms is not None:
             application.later(open_ms * 1000, partial(self._close, self.life))
 
-    def _keep(self, life: "Life") -> None:
+    def _keep(self, life: Life) -> None:
         self.kept = life.checkpoint
         self._application.everybody.keep(life.context, life.checkpoint)
 
-    def _close(self, life: "Life") -> None:
+    def _close(self, life: Life) -> None:
         if self.life is not life or self._hurried:
             return
         life.close()
@@ -183,7 +183,7 @@ class StreamSubscriber(Subscriber):
         if self.kept is NOW:
             self.kept = newest
 
-    def _keep(self, life: "Life") -> None:
+    def _keep(self, life: Life) -> None:
         self.kept = life.version
 
 
@@ -198,7 +198,7 @@ class Life:
         tag: Tag,
         begun_us: int,
         after: str | int | Now | None,
-        keep: Callable[["Life"], None],
+        keep: Callable[[Life], None],
     ) -> None:
         self._application = application
         self._operation = operation

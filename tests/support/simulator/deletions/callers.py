@@ -219,7 +219,7 @@ class Caller:
             try:
                 with simulated:
                     call = steps.throw(done.error) if done and done.error else steps.send(done and done.result)
-            except (StopIteration, EventsDeleted, InvalidArgument):
+            except StopIteration, EventsDeleted, InvalidArgument:
                 return  # The checks judge the answers of the nodes, from which these follow.
             except WrongExpectedVersion as error:
                 observe(f"{request} is no repetition: {error}", is_new)

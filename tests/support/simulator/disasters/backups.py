@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from rewind.backup.history import RolledBackError
 from rewind.backup.run import Backup, Policy, RecoveryPoint
@@ -23,8 +23,6 @@ from simulator.disasters.memory_repository import MemoryRepository
 from simulator.disasters.plans import BACKUP_MACHINES, PAUSE_US
 from simulator.plan import Operation
 from simulator.world import World
-
-T = TypeVar("T")
 
 TIMEOUT_US = 3_000_000
 CALL_US = (200, 10_000)
@@ -158,7 +156,7 @@ class BackupProgram:
         self._machine.start(request)
         return future
 
-    def call(self, function: Callable[[], T]) -> Future[T]:
+    def call[T](self, function: Callable[[], T]) -> Future[T]:
         """Start a function that uses the repository. It takes effect at one instant between its start and its end."""
         world, random = self._world, self._machine.random
         future: Future[T] = Future()
@@ -182,7 +180,7 @@ class BackupProgram:
             world.at(random.randint(world.now_us, end_us), take_effect)
         return future
 
-    def _observed(self, function: Callable[[], T]) -> T:
+    def _observed[T](self, function: Callable[[], T]) -> T:
         """Call a function, and record the files that it deletes."""
         backups, files = self._backups, self._backups.repository.files
         before = set(files)

@@ -87,7 +87,7 @@ def _combined(plan: Plan, outcomes: list["Outcome"]) -> "Outcome":
 class Generation:
     """One world, from the remains of the previous generation's disaster to its own final checks."""
 
-    def __init__(self, plan: Plan, number: int, previous: "Generation | None", *, keep_trace: bool) -> None:
+    def __init__(self, plan: Plan, number: int, previous: Generation | None, *, keep_trace: bool) -> None:
         own = generation_plan(plan, number)
         self.world = World(own.seed, own.shape, keep_trace=keep_trace)
         self.remains: Remains | None = None

@@ -43,7 +43,7 @@ class SimulatedPages(Pages):
         self._faults = 0
 
     @classmethod
-    def draw(cls, random: Random, watch: Stopwatch) -> "SimulatedPages":
+    def draw(cls, random: Random, watch: Stopwatch) -> SimulatedPages:
         """Return the pages of one process."""
         return cls(random, watch, random.choice(MISS_RATES), is_blind=random.random() < BLIND_CHANCE)
 

@@ -11,7 +11,7 @@ import socket
 import time
 from collections.abc import Generator
 from contextlib import suppress
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import psycopg
 
@@ -24,8 +24,6 @@ IS_ABANDONED = f"""
         select from pg_stat_activity where pid = %(pid)s and wait_event_type is distinct from 'Client'
     )
 """
-
-T = TypeVar("T")
 
 
 class WatchedConnection(psycopg.Connection[Any]):
@@ -47,11 +45,11 @@ class WatchedConnection(psycopg.Connection[Any]):
         self.execute(statements)
         self.session = self.execute(IDENTIFY).fetchone()
 
-    def wait(self, gen: Generator[Any, Any, T], *arguments: Any, **named: Any) -> T:
+    def wait[T](self, gen: Generator[Any, Any, T], *arguments: Any, **named: Any) -> T:
         """Wait for an operation. psycopg resumes `gen` whenever the socket is ready, and at intervals if it is not."""
         return super().wait(self._watched(gen), *arguments, **named)
 
-    def _watched(self, operation: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
+    def _watched[T](self, operation: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
         silent_since_s, seemed_lost = time.monotonic(), False
         try:
             wanted = next(operation)

@@ -47,6 +47,6 @@ def _live_files(table: Path) -> set[Path]:
                         live.discard(table / unquote(removed["path"]))
                     if (added := action.get("add")) and not added.get("deletionVector"):
                         live.add(table / unquote(added["path"]))
-    except (ValueError, LookupError, TypeError, AttributeError):
+    except ValueError, LookupError, TypeError, AttributeError:
         return set()
     return live

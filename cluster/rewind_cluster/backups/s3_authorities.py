@@ -1,5 +1,6 @@
 """The certificate authorities that are trusted for an S3 server."""
 
+import ctypes
 import os
 import re
 import ssl
@@ -14,6 +15,7 @@ from typing import IO
 from botocore.httpsession import get_cert_path
 
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[\w+/=\s]+-----END CERTIFICATE-----", re.ASCII)
+_MFD_CLOEXEC = 1  # of <sys/mman.h>
 _open_bundles: list[IO[bytes]] = []  # Each of these files is deleted when it is closed.
 
 
@@ -54,7 +56,8 @@ def _is_valid(certificate: str) -> bool:
 def _bundle(certificates: str) -> str:
     """Return the path of a file that lasts as long as this process, because `botocore` takes no directory."""
     if sys.platform == "linux":  # A container may have no directory that can be written.
-        path = f"/proc/self/fd/{os.memfd_create('authorities')}"
+        # A Python that was built for an old glibc, as conda-forge's is, has no `os.memfd_create`.
+        path = f"/proc/self/fd/{ctypes.CDLL(None).memfd_create(b'authorities', _MFD_CLOEXEC)}"
     else:
         _open_bundles.append(NamedTemporaryFile(delete=os.name != "nt"))  # noqa: SIM115
         path = _open_bundles[-1].name

@@ -15,6 +15,7 @@ wine winecfg -v win10
 mkdir -p "$python"
 cp -r "$work"/conda/{DLLs,Lib,Library,python*.exe,python*.dll,vc*.dll,msvcp*.dll,zlib.dll} "$python"
 cp "$python"/Library/bin/*.dll "$python/DLLs" # No activation puts them on the path.
+rm "$python/DLLs/_wmi.pyd" # It calls a function that Wine 8 lacks, and `platform` works without it.
 # Wheels that are written in Rust need a function that Wine 8 lacks. This library passes it on to its older twin.
 printf 'LIBRARY bcryptprimitives.dll\nEXPORTS\nProcessPrng = advapi32.SystemFunction036\n' >"$work/random.def"
 ld -m i386pep --shared -e 0 -o "$WINEPREFIX/drive_c/windows/system32/bcryptprimitives.dll" "$work/random.def"

@@ -24,6 +24,8 @@ RUN python3 -m venv --without-pip /opt/rewind \
 RUN rm -f /opt/rewind/lib/python3*/site-packages/zstandard/_cffi.*.so
 
 FROM python:3.15-slim
+# The base has no bytecode and the node's user cannot write any, so each start and probe would compile it again.
+RUN python3 -m compileall -qq -j 0 "$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
 # A new volume inherits the owner of its mount point.
 RUN useradd --uid 10001 --user-group --home-dir /tmp --shell /usr/sbin/nologin rewind \
     && install -d -o rewind -g rewind -m 700 /var/lib/rewind /etc/rewind

@@ -41,12 +41,15 @@ apt-get install -q -y --no-install-recommends adduser openssl strace
 # Prometheus goes without its other dependencies, which are 200 MB of JavaScript for its web pages.
 (cd /tmp && apt-get download prometheus && dpkg --install --force-depends prometheus_*.deb && rm prometheus_*.deb)
 apt-get clean
+python3 -m compileall -qq -j 0 /opt/python/lib
 rm -r /var/lib/apt/lists
 """
 AS_OPERATOR = "REWIND_SERVERS=b.example:7070 REWIND_CREDENTIALS=/root/cluster.key /opt/rewind/bin/"
 BACKUPS = "/mnt/backups"
 BACKUP_AGE = "rewind_backup_age_seconds"
 BACKUP_MAX_AGE = "rewind_backup_max_age_seconds"
+# An import of `ctypes` asks for this page, and goes on if it is refused.
+PAGE_OF_CTYPES = "mmap(NULL, 4096, PROT_READ|PROT_WRITE|PROT_EXEC"
 CONSUMER = """
 import rewind
 with rewind.connect("rewind://b.example:7070?credentials=/root/cluster.key", timeout=60) as store:
@@ -204,7 +207,7 @@ def assert_confined(trace: str, unit: Path, expected_calls: set[str], writable: 
     written = re.findall(r'openat\(AT_FDCWD, "([^"]+)", O_(?:WRONLY|RDWR)', trace)
     assert expected_calls <= calls <= system_calls(allowed) - system_calls(denied.removeprefix("~"))
     assert set(re.findall(r"socket\((AF_\w+)", trace)) <= set(unit_words("RestrictAddressFamilies", unit))
-    assert re.findall(r"mmap\(.*PROT_WRITE\|PROT_EXEC|mprotect\(.*PROT_EXEC", trace) == []
+    assert re.findall(r"mmap\(.*PROT_WRITE\|PROT_EXEC|mprotect\(.*PROT_EXEC", trace) in ([], [PAGE_OF_CTYPES])
     assert [path for path in written if not path.startswith((writable, "/dev/null"))] == []
 
 

@@ -83,7 +83,7 @@ async function* pages(
   pageTimeout = () => timeout,
 ): AsyncGenerator<ReadPage> {
   const query = filterQuery(options);
-  for (let left = limit, more = true; more && left !== 0; ) {
+  for (let left = limit, more = true; more && left !== 0;) {
     Object.assign(query, { limit: Math.min(left, PAGE_EVENTS) });
     const page = await gateways.call<ReadPage>({ path, query, timeout: pageTimeout(), signal });
     Object.assign(query, next(page));

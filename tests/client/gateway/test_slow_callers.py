@@ -1,6 +1,7 @@
 """Callers that stall: the memory that they hold together, and events that are erased while they wait."""
 
 import http.client
+import socket
 import tracemalloc
 from contextlib import ExitStack, closing, contextmanager, suppress
 from types import SimpleNamespace
@@ -13,8 +14,11 @@ from rewind import NewEvent
 from rewind.core.base.rows import EventList
 from rewind.core.feed import Batch
 from rewind.core.reading import rereader
+from rewind.gateway import connections
 from rewind.gateway import memory as accounting
 from rewind.gateway.limits import MB
+
+TCP_NOTSENT_LOWAT = 25  # of <linux/tcp.h>
 
 
 def large(size: int) -> NewEvent:
@@ -33,6 +37,19 @@ def stalled(caller, path, **query):
 
 def places(events):
     return sorted((event["stream"], event["version"]) for event in events)
+
+
+def test_the_kernel_keeps_little_for_a_caller_that_does_not_read(make_caller, context, store, monkeypatch):
+    transports, begin = [], connections.Connection.connection_made
+    monkeypatch.setattr(
+        connections.Connection, "connection_made", lambda self, new: (transports.append(new), begin(self, new))
+    )
+    store.append("s", large(10))
+
+    with make_caller().stall("/v1/subscribe", context=context):
+        limit = transports[-1].get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT)
+
+    assert limit == connections.UNSENT_BYTES_MAX
 
 
 @pytest.mark.slow

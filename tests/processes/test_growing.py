@@ -7,7 +7,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from urllib.error import HTTPError
 
 import pytest
 from real_nodes.append_load import append_load
@@ -17,7 +16,7 @@ from waiting import until
 
 from rewind_node.exits import RemovedNodeError
 from rewind_node.tools.local.demo import free_port_base
-from rewind_node.tools.local.local_cluster import PORTS_PER_NODE, LocalNode, fetch, readiness_problem
+from rewind_node.tools.local.local_cluster import PORTS_PER_NODE, LocalNode, RefusedError, fetch, readiness_problem
 
 pytestmark = pytest.mark.processes
 
@@ -106,11 +105,10 @@ async def test_a_cluster_grows_gets_a_new_disk_and_shrinks_and_each_acknowledged
 def probe(node: LocalNode, path: str) -> int:
     """Return the status code of a probe."""
     try:
-        response = fetch(node, path)
-    except HTTPError as error:
-        response = error
-    with response:
-        return response.status
+        with fetch(node, path) as response:
+            return response.status
+    except RefusedError as error:
+        return error.status
 
 
 def test_a_removed_node_waits_on_request_and_only_a_killed_one_fails_the_probe_for_peers(cluster, monkeypatch):

@@ -8,6 +8,7 @@ import sys
 import threading
 from contextlib import ExitStack, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import psycopg
@@ -80,8 +81,12 @@ def append(cluster, name):
 
 
 def answers(url):
-    with suppress(OSError), urlopen(url, timeout=WAIT_MAX_S):  # noqa: S310 - on loopback
-        return True
+    with suppress(OSError):
+        try:
+            with urlopen(url, timeout=WAIT_MAX_S):  # noqa: S310 - on loopback
+                return True
+        except HTTPError as refusal:
+            refusal.close()
     return False
 
 

@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from http.client import HTTPException
-from urllib.error import HTTPError
 
 import click
 import pytest
@@ -29,12 +28,8 @@ APPENDS_BEFORE = 100
 def wait_for_readyz(_: RealCluster, node: LocalNode) -> None:
     def is_ready() -> bool:
         with suppress(OSError, HTTPException):
-            try:
-                fetch(node, "/readyz").close()
-            except HTTPError as refusal:
-                refusal.close()
-            else:
-                return True
+            fetch(node, "/readyz").close()
+            return True
         return False
 
     until(is_ready, f"{node.name} is ready")

@@ -7,6 +7,7 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
+PYTHONS_OWN_WARNING = "ignore:This process:DeprecationWarning"  # about any fork beside threads
 PRELUDE = """
 import sys
 if sys.argv[2] == "gevent":
@@ -141,7 +142,7 @@ CASES.remove(("an effect that forks", "gevent"))  # There the child's main green
 def test_both_processes_work_and_print_nothing_after_a_fork_with(url, tmp_path, name, threads):
     program = f"import sys; sys.path += {sys.path}\n{PRELUDE}\nif True:{PROGRAMS[name]}\nstore.close()"
     # The timeout ends a child that spins, too.
-    command = ["timeout", "60", sys.executable, "-c", program, url, threads]
+    command = ["timeout", "60", sys.executable, "-W", PYTHONS_OWN_WARNING, "-c", program, url, threads]
 
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
 

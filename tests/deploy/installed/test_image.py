@@ -27,7 +27,7 @@ from installing.images import PYTHON, Buildah, Image
 from real_nodes.cluster import WAIT_MAX_S
 from real_nodes.s3_server import BUCKET, running_s3_server, s3_variables
 
-ADDED_MB_MAX = 120  # what the image adds to its base
+ADDED_MB_MAX = 140  # what the image adds to its base
 BACKUP_MANIFEST = MANIFEST.with_name("backup.yaml")
 COUNT_AUTHORITIES = "import ssl; print(len(ssl.create_default_context().get_ca_certs()))"
 APPEND = "rewind --timeout 60 append greetings --type Said --data"

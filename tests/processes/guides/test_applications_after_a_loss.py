@@ -91,7 +91,10 @@ class Shop:
     def follow(self, script, **words):
         """Run commands of a list, with values in place of its capitalized words."""
         for word, value in words.items():
-            script = re.sub(rf"\$?\b{word}\b" if word.isupper() else word, str(value), script)
+            if f"${{{word}" in script:  # The shell edits this value.
+                script = f"{word}={value}\n{script}"
+            else:
+                script = re.sub(rf"\$?\b{word}\b" if word.isupper() else word, str(value), script)
         return run_script(f"export REWIND_SERVERS={self.cluster.url}\n{script}", self.folder)
 
     def start_and_check(self):

@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from signal import SIGTERM
-from urllib.error import HTTPError
 
 import pytest
 from chaos.disks import LoopDisk
@@ -132,9 +131,6 @@ class Broken:
         try:
             with local_cluster.fetch(self.node(name), "/readyz") as response:
                 return str(response.read().decode())
-        except HTTPError as error:
-            with error:
-                return error.read().decode()
         except OSError as error:
             return str(error)
 

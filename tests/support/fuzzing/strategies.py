@@ -10,7 +10,7 @@ import tracemalloc
 from collections.abc import Callable, Sequence
 from functools import cache, partial
 from types import NoneType
-from typing import Any, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, TypeAliasType, get_args, get_origin, get_type_hints
 
 import msgpack
 from hypothesis import HealthCheck, settings
@@ -245,6 +245,8 @@ def _values_of(hint: Any) -> st.SearchStrategy[Any]:
     """Draw valid values of a type. Rows, lists, pairs and unions need no entry in `FITTING`."""
     if hint in FITTING:
         return FITTING[hint]
+    if isinstance(hint, TypeAliasType) or get_origin(hint) is Annotated:  # `get_type_hints` does not look into aliases.
+        return _values_of(hint.__value__ if isinstance(hint, TypeAliasType) else get_args(hint)[0])
     if not get_args(hint):
         return messages(hint)
     if get_args(hint)[-1] is ...:

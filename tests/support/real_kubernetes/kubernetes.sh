@@ -116,7 +116,7 @@ image() {
     mkdir -p "$root$tools"
     cp -a "$tools/python" "$root$tools"
     cp /usr/bin/{bash,cat,cp,date,df,env,grep,id,ls,mkdir,mv,rm,sed,sh,sleep,tar,test,true} "$root/usr/bin"
-    { find "$root" -type f \( -name '*.so*' -o -path "$root/usr/bin/*" \) -exec ldd {} + 2>/dev/null || true; } |
+    { find "$root" -type f \( -name '*.so*' -o -path "$root*/bin/*" \) -exec ldd {} + 2>/dev/null || true; } |
         grep -oP '\s\K/(usr/)?lib\S+' | sort -u | while read -r file; do install -D "$file" "$root$file"; done
     printf '%s\n' root:x:0:0::/root:/bin/sh rewind:x:10001:10001::/tmp:/usr/sbin/nologin >"$root/etc/passwd"
     printf '%s\n' root:x:0: rewind:x:10001: >"$root/etc/group"

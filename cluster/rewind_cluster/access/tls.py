@@ -1,6 +1,7 @@
-"""The HTTP certificate of a node or a gateway. It is reloaded when its files change, so a renewal needs no restart.
+"""TLS for HTTP: the check of other servers, and the certificate of a node or a gateway.
 
-If the files are unusable, the last good ones stay in use, because a renewal writes two files, which briefly mismatch.
+That certificate is reloaded when its files change, so a renewal needs no restart. If the files are unusable, the last
+good ones stay in use, because a renewal writes two files, which briefly mismatch.
 """
 
 import ssl
@@ -10,6 +11,16 @@ from typing import NoReturn
 
 from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.util.files import file_stamp, irregularity
+
+
+def client_context(authorities: Path | None = None) -> ssl.SSLContext:
+    """Return a context that verifies a server's chain and name, by these authorities or else the system's.
+
+    Python also demands extensions that curl and kubectl do not, and that private authorities often lack.
+    """
+    context = ssl.create_default_context(cafile=authorities)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
 
 
 def read_certificate(certificate: str, key: str) -> ssl.SSLContext:

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 import pytest
 import trustme
 import uvicorn
+from fakes.authorities import plain_certificate
 from gateways.pushed_services import Service, append_numbers, parked, pushing, wait_until_settled
 from long_runs import scaled
 from starlette.requests import Request
@@ -232,7 +233,7 @@ def test_uvicorn_gets_large_events_on_one_tls_connection_once_its_certificate_is
         (thread := threading.Thread(target=server.run, args=([listening],), daemon=True)).start()
         with closing(ServiceConnection(service, 60)) as connection:
             untrusted = connection.post(b"1", 1)
-            authority.configure_trust(service.tls)
+            service.tls.load_verify_locations(cadata=plain_certificate(authority))
             answers = [connection.post(body, 1) for body in (b"1", LARGE, b"12")]
         server.should_exit = True
         thread.join()

@@ -5,7 +5,6 @@ The official client would not fit into the image's size limit.
 
 import json
 import os
-import ssl
 import time
 from collections.abc import Container
 from http import HTTPStatus
@@ -13,6 +12,7 @@ from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any, Self
 
+from rewind_cluster.access.tls import client_context
 from rewind_cluster.util.formatting import format_age
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -119,7 +119,7 @@ class Api:
             "Authorization": f"Bearer {(self._account / 'token').read_text('utf-8').strip()}",
             "Content-Type": "application/merge-patch+json" if method == "PATCH" else "application/json",
         }
-        trust = ssl.create_default_context(cafile=self._account / "ca.crt")
+        trust = client_context(self._account / "ca.crt")
         connection = HTTPSConnection(self._host, self._port, timeout=REQUEST_TIMEOUT_S, context=trust)
         try:
             connection.request(method, path, None if body is None else json.dumps(body), headers)

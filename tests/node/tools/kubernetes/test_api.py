@@ -8,6 +8,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 import trustme
+from fakes.authorities import plain_certificate
 
 from rewind_node.kubernetes import write_zone
 from rewind_node.tools.kubernetes import api
@@ -34,7 +35,7 @@ def server(tmp_path, monkeypatch):
     monkeypatch.setattr(api, "RETRY_PAUSE_S", 0)
     authority, context = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     authority.issue_cert("127.0.0.1").configure_cert(context)
-    authority.cert_pem.write_to_path(tmp_path / "ca.crt")
+    (tmp_path / "ca.crt").write_text(plain_certificate(authority), encoding="utf-8")
     (tmp_path / "token").write_text("first\n", encoding="utf-8")
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         server.socket = context.wrap_socket(server.socket, server_side=True)
@@ -103,3 +104,11 @@ def test_a_conflict_is_retried_unless_it_means_that_another_object_has_the_name(
     assert not server.client.evict(POD)
 
     assert [method for method, *_ in server.requests[-2:]] == ["DELETE", "POST"]
+
+
+def test_a_server_of_another_authority_is_not_trusted(server, tmp_path, monkeypatch):
+    monkeypatch.setattr(api, "OUTAGE_MAX_S", 0)
+    trustme.CA().cert_pem.write_to_path(tmp_path / "ca.crt")
+
+    with pytest.raises(api.JobError, match="certificate verify failed"):
+        server.client.get("pods", "rewind-0")

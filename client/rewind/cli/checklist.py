@@ -64,7 +64,7 @@ def checklist(options: Options, procedure: str, cluster_id: str, time: str | Non
         with ClusterOperator(options.target) as operator:
             status = operator.health()
             missing, is_well = list(_missing_steps(status, procedure, cluster_id, until)), not status["attention"]
-            if not missing and not status["origin"].get("is_unconfirmed"):  # Waiting would not end that.
+            if not missing and not status["origin"]["is_unconfirmed"]:  # Waiting would not end that.
                 status, is_well = wait_until_well(operator, options.timeout_s)
         missing += [] if is_well else [("status", line) for line in status["attention"] or [NOT_REPORTED]]
     except (DeadlineExceeded, Unavailable) as error:
@@ -91,16 +91,16 @@ def _missing_steps(
         return
     if until is not None and parse_iso_time(origin["time"]) != until:
         yield kind, f"the seeds were restored to {origin['time']}, not to this TIME"
-    if procedure == "split" and origin.get("split") == 1:
+    if procedure == "split" and origin["split"] == 1:
         yield kind, "the seeds were restored without --split"
     is_shown = {
-        Step.OLD_BACKUP: origin.get("restored_until") is not None,
+        Step.OLD_BACKUP: origin["restored_until"] is not None,
         Step.REACTORS: not status["groups"] and not status["attention"],
         Step.APPLICATIONS: any(row["members"] for row in status["groups"]),
         Step.BACKUP: status["backup"] is not None,
     }
     for step in PROCEDURES[procedure]:
-        if not is_shown.get(step) and step not in origin.get("confirmed", ()):  # A node of 0.12.0 lists none.
+        if not is_shown.get(step) and step not in origin["confirmed"]:
             how = "If this does not apply" if step in (Step.APPLICATIONS, Step.BACKUP) else "Then"
             yield step.value, f"{TASKS[step]}. {how}, run: rewind confirm {step}"
 

@@ -5,9 +5,9 @@ the same term proves nothing: after a revert to a disk snapshot, two histories c
 comparison goes back from the last committed entry to the newest one whose digest both logs have. That entry lies in the
 same term, because compaction keeps the digest of a term's first records (see `merge_gaps`).
 
-A corrupt entry is compared by the digest that the next one names. Without that, and inside the gap of a leader before
-0.11.0, which does not say where its gaps begin, the comparison goes back one entry at a time. That must end soon even
-if a whole log is unreadable, so later steps double, and can pass over the entry at which two histories part.
+A corrupt entry is compared by the digest that the next one names. Without that, the comparison goes back one entry at a
+time. That must end soon even if a whole log is unreadable, so later steps double, and can pass over the entry at which
+two histories part.
 
 The comparison can also miss a difference in these cases:
 

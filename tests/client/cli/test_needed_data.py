@@ -182,16 +182,7 @@ def test_an_unknown_name_or_another_question_is_wrong_usage(terminal, words):
     assert terminal.without(*words).code == 2
 
 
-def test_the_status_of_an_older_node_is_judged_by_what_it_has(three):
+def test_a_node_without_a_cluster_gives_a_reason_to_keep_the_data(three):
     shown = status(three.hosts[0].state)
-    del shown["removed"]
-    for row in shown["nodes"]:
-        del row["keeps_data"]
-    for row in shown["partitions"]:
-        del row["changing"], row["target"]
-    at_rest = reasons_to_keep(shown, ["n2"])
-    shown["partitions"][1]["work"] = "moves"
 
-    assert at_rest == []
-    assert reasons_to_keep(shown, ["n2"]) == ["the voters are changing in partition 1"]
     assert reasons_to_keep({"nodes": shown["nodes"], "partitions": []}, ["n2"])

@@ -27,6 +27,7 @@ def snapshot(*, reasons: tuple[str, ...] = (), tokens: Any = (), **status: objec
     return {
         "ready": not reasons,
         "reasons": list(reasons),
+        "vanished": [],
         "status": {"cluster_id": "c1", "nodes": [], "partitions": [], **status},
         "metrics": Metrics().snapshot(),
         "tokens": tokens,

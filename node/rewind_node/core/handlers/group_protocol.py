@@ -77,7 +77,7 @@ class GroupProtocol:
             self._fail(client, message.request, Code.WRONG_PARTITION, text, message.partition)
         else:
             state.wake(replica)
-            handler.observe(state.cluster_map.level, state.clocks.agreed_us(state.now_us))
+            handler.observe(state.clocks.agreed_us(state.now_us))
             self._dispatch(client, message, replica, handler)
 
     def _allowed_partitions(self, message: GroupRequest, context: ContextInfo) -> Collection[int]:

@@ -9,10 +9,9 @@ from operator import itemgetter
 from typing import Any, NamedTuple
 
 from rewind_cluster.deletion.fields import check_fields
-from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError, InvalidArgumentError, ProtocolError
 from rewind_cluster.names import CONTEXT_NUMBER_MAX, check_stream_name
-from rewind_cluster.records import VERSION_MAX, RecordKind, iterate_body, pack_record
+from rewind_cluster.records import VERSION_MAX, RecordKind, pack_record
 from rewind_cluster.wire import check_ranges, convert_payload
 
 VersionRanges = Sequence[tuple[int, int]]  # Each range is (first, last). They ascend and do not overlap.
@@ -74,17 +73,6 @@ def unpack_deletion(payload: Sequence[Any]) -> Deletion:
     if deletion.fields and (deletion.first_version or deletion.is_whole):
         raise DamagedError("a deletion record cannot be read: it names fields, and deletes events too")
     return deletion._replace(erased=tuple(deletion.erased))
-
-
-def erases_fields(entry: Entry) -> bool:
-    """Return whether an entry has a deletion with fields. That follows its tombstone, whose type is never erased."""
-    if not entry.event_count or b"$erased" not in entry.data:
-        return False
-    try:
-        records = (record for record in iterate_body(entry.body) if record.kind == RecordKind.DELETION)
-        return any(unpack_deletion(record.payload).fields for record in records)
-    except DamagedError:  # Applying the entry reports that.
-        return False
 
 
 def has_version(ranges: VersionRanges, version: int) -> bool:

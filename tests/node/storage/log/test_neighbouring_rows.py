@@ -6,6 +6,7 @@ from random import Random
 import pytest
 from long_runs import scaled
 
+from rewind_cluster.feature_levels import DELETION
 from rewind_node.storage.base import layout
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.log.log_pieces import KEY
@@ -29,7 +30,7 @@ def entries(log, tmp_path):
     """Return the entries that each partition of the database in `tmp_path` has."""
     entries = [log.entry(Random(number).randbytes(16_000)) for number in range(3)]
     store = Store(LmdbEngine.open(tmp_path))
-    store.raise_format()
+    store.raise_format(DELETION)
     for partition in PARTITIONS:
         store.create_partition(partition)
         store.put_replica_state(partition, ReplicaState(1, 1, 1, 3, b"", 0, b"", 0))

@@ -64,26 +64,15 @@ def call_later(loop: asyncio.AbstractEventLoop, delay_us: int, callback: Callabl
 
 @asynccontextmanager
 async def time_limit(limit_us: int | None) -> AsyncIterator[None]:
-    """Do what `asyncio.timeout` does, also in frozen time: raise `TimeoutError` after `limit_us`, unless None.
-
-    Before Python 3.11.3, `asyncio.timeout` raises `CancelledError` instead if the task has had a cancellation before,
-    as in a cleanup or after a failed `TaskGroup`. This does not.
-    """
-    loop, task, timeout = asyncio.get_running_loop(), asyncio.current_task(), asyncio.timeout(None)
-    assert task is not None
-    earlier_cancellations = task.cancelling()
-    try:
-        async with timeout:
-            timer = None if limit_us is None else call_later(loop, limit_us, lambda: timeout.reschedule(loop.time()))
-            try:
-                yield
-            finally:
-                if timer is not None:
-                    timer.cancel()
-    except asyncio.CancelledError as error:
-        if timeout.expired() and task.cancelling() <= earlier_cancellations:
-            raise TimeoutError from error
-        raise
+    """Do what `asyncio.timeout` does, also in frozen time: raise `TimeoutError` after `limit_us`, unless None."""
+    loop = asyncio.get_running_loop()
+    async with asyncio.timeout(None) as timeout:
+        timer = None if limit_us is None else call_later(loop, limit_us, lambda: timeout.reschedule(loop.time()))
+        try:
+            yield
+        finally:
+            if timer is not None:
+                timer.cancel()
 
 
 def time_limit_s(limit_s: float | None) -> AbstractAsyncContextManager[None]:

@@ -82,13 +82,6 @@ def test_random_valid_requests_get_the_same_answers_as_without_httptools(memory,
     assert 0 < len(switches) < 0.7 * len(seeds)
 
 
-@pytest.mark.parametrize(("version", "is_used"), [("0.6.1", False), ("0.6.4", True), ("0.10.0.dev0", True)])
-def test_httptools_is_used_only_from_the_lowest_supported_version_on(monkeypatch, version, is_used):
-    monkeypatch.setattr("httptools.__version__", version)
-
-    assert connections.has_httptools() == is_used
-
-
 def test_httptools_takes_lengths_chunks_and_offers_of_an_upgrade_and_h11_goes_on_after_them(caller, switches):
     bodies = LENGTH + b"\r\n" + BODY, CHUNKED + b"\r\n" + CHUNKS + b"\r\n"
     usual = [POST + upgrade + body for upgrade in (b"", H2C) for body in bodies]

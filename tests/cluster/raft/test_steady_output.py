@@ -159,7 +159,7 @@ def test_a_leader_leaves_a_reply_of_another_term_to_the_general_step(group, term
     index = next_append(group).prev_index + 1
     leader.log.mark_persisted(index)
 
-    assert not leader.step_leader(2, AppendReply(term, index, False, 0, 0, False), group.now_us)
+    assert leader.step_leader(2, AppendReply(term, index, False, 0, 0, False), group.now_us) is None
 
     assert leader.commit == index - 1
 
@@ -172,32 +172,32 @@ def test_a_new_leader_commits_no_entry_of_an_older_term_by_counting(group):
     group.depose(3)
     leader = group.elect(2)
 
-    assert leader.step_leader(3, AppendReply(leader.term, old, False, 0, 0, False), group.now_us)
+    assert leader.step_leader(3, AppendReply(leader.term, old, False, 0, 0, False), group.now_us) == []
 
     assert leader.commit == old - 1
 
 
-def test_the_partner_confirms_only_the_round_that_it_has_answered_in_this_term(group):
+def test_a_reply_confirms_only_the_round_that_it_answers_in_this_term(group):
     leader = group.raft(1)
     for _ in range(2):
         number = leader.read()
         leader.take_steady(group.now_us)
 
-    assert leader.step_round(2, HeartbeatReply(1, number - 1, False), group.now_us) is None
-    assert leader.step_round(2, HeartbeatReply(0, number, False), group.now_us) is None
-    assert leader.step_round(2, HeartbeatReply(1, number, False), group.now_us) == [(number, leader.commit)]
+    assert leader.step_leader(2, HeartbeatReply(0, number, False), group.now_us) is None
+    for answered in (number - 1, number):
+        assert leader.step_leader(2, HeartbeatReply(1, answered, False), group.now_us) == [(answered, leader.commit)]
 
 
-def test_the_partners_reply_commits_nothing_before_the_leaders_sync(group):
+def test_a_reply_commits_nothing_before_the_leaders_sync(group):
     leader = group.raft(1)
     index = next_append(group).prev_index + 1
 
-    assert leader.step_leader(2, AppendReply(1, index, False, 0, 0, False), group.now_us)
+    assert leader.step_leader(2, AppendReply(1, index, False, 0, 0, False), group.now_us) == []
 
     assert leader.commit == index - 1
 
 
-def test_the_only_streaming_follower_among_five_voters_is_no_partner(make_group):
+def test_the_only_streaming_follower_among_five_voters_is_no_majority(make_group):
     group = make_group(5)
     leader = group.elect(1)
     for replica in (2, 3, 4, 5):
@@ -211,7 +211,7 @@ def test_the_only_streaming_follower_among_five_voters_is_no_partner(make_group)
     index = next_append(group).prev_index + 1
     leader.log.mark_persisted(index)
 
-    assert leader.step_leader(2, AppendReply(1, index, False, 0, 0, False), group.now_us)
+    assert leader.step_leader(2, AppendReply(1, index, False, 0, 0, False), group.now_us) == []
 
     assert leader.commit == index - 1
 
@@ -231,7 +231,7 @@ def test_a_follower_leaves_an_entry_of_another_history_to_the_general_step(group
     assert group.raft(2).step_append(1, next_append(group), group.now_us) is None
 
 
-def test_a_new_leader_has_no_partner_before_its_first_commit(group):
+def test_a_new_leader_confirms_no_round_before_its_first_commit(group):
     group.lost = lambda envelope: type(envelope.message) is AppendReply
     group.crash(1)
     group.depose(3)
@@ -240,4 +240,4 @@ def test_a_new_leader_has_no_partner_before_its_first_commit(group):
     leader.take()
     step(group, 3, 2, HeartbeatReply(leader.term, 0, False))
 
-    assert leader.step_round(3, HeartbeatReply(leader.term, number, False), group.now_us) is None
+    assert leader.step_leader(3, HeartbeatReply(leader.term, number, False), group.now_us) == []

@@ -27,7 +27,6 @@ from rewind_cluster.protocol.client_messages import (
     StreamIs,
 )
 from rewind_cluster.queries import ConditionRow, MatchRow
-from rewind_cluster.raft.leadership import Leadership
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.tags import EMPTY_MAP, join_tags
 from rewind_node.partition import read_queue
@@ -43,8 +42,6 @@ SHORT_FORMS = (  # Each has what it returns when it leaves its work to the gener
     (SteadyAppender, "apply_singles", 0),
     (DataLeader, "is_idle", False),
     (ReadQueue, "serve_steady", None),
-    (Leadership, "partner_acknowledged", False),
-    (Leadership, "partner_confirmed", False),
     (RaftLog, "extend", None),
     (StreamReader, "cached_chunk", None),
 )
@@ -189,12 +186,11 @@ def history(seed, hosts):
 def test_replies_and_logs_are_the_same_without_the_short_forms(seed, hosts, monkeypatch):
     # An early read rightly misses an append that commits later in its turn. So early reads are left to the scripts.
     monkeypatch.setattr(ReadQueue, "serve_steady", lambda *_: None)
-    unused = {"serve_steady", *(("partner_acknowledged", "partner_confirmed") if hosts == 5 else ())}
 
     taken = compare(lambda: history(seed, hosts), monkeypatch)
 
     for _, name, _ in SHORT_FORMS:
-        assert taken[name] == 0 if name in unused else taken[name] > 10, name
+        assert taken[name] == 0 if name == "serve_steady" else taken[name] > 10, name
 
 
 # Scripts. Each begins in the steady state with a cached stream, and asserts that its situation occurs.

@@ -4,7 +4,6 @@ from random import Random
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError
@@ -75,24 +74,6 @@ def test_terms_that_fall_along_the_disk_are_corruption(memory_store: Any) -> Non
 
     with pytest.raises(DamagedError):
         RaftLog(memory_store)
-
-
-@pytest.mark.parametrize(
-    "odd",
-    [{}, {"index": 9}, {"previous_digest": NO_DIGEST}, {"timestamp": 9}, {"term": 3}, {"kind": EntryKind.NOOP}],
-    ids=str,
-)
-def test_a_run_is_appended_as_its_entries_are_up_to_an_odd_one(memory_store: Any, odd: dict[str, Any]) -> None:
-    at_once, singly, entries = RaftLog(memory_store), RaftLog(memory_store), chain([2] * 5)
-    entries[3] = replace(entries[3], **odd)
-    at_once.append(entries[0])
-
-    count = at_once.append_following(entries[1:])
-
-    assert count == (2 if odd else 4)
-    for entry in entries[: 1 + count]:
-        singly.append(entry)
-    assert vars(at_once) == vars(singly)
 
 
 @pytest.mark.parametrize(

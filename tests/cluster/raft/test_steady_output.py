@@ -120,6 +120,21 @@ def test_a_change_of_membership_is_not_steady_at_the_leader_nor_at_a_follower(gr
     assert group.raft(2).step_append(1, append, group.now_us) is None
 
 
+def test_the_general_step_completes_an_append_whose_first_entry_alone_is_steady(group):
+    leader, follower = group.raft(1), group.raft(2)
+    entries = [group.propose(1), leader.propose_noop()]
+    (envelope,) = (each for each in leader.take().early if each.to == 2)
+    ((*_, append),), _ = pack_inline([envelope])
+
+    assert follower.step_append(1, append, group.now_us) is None
+
+    assert follower.has_output
+    follower.step(envelope, group.now_us)
+    output = follower.take()
+    assert [entry.data for entry in output.entries] == [entry.data for entry in entries]
+    assert [each.message for each in output.late] == [AppendReply(1, entries[-1].index, False, 0, 0, False)]
+
+
 def test_a_follower_that_has_lost_acknowledged_entries_is_not_steady(group):
     assert group.raft(2).step_heartbeat(1, Heartbeat(1, 99, 0), group.now_us) is None
 

@@ -27,7 +27,7 @@ from rewind_cluster.protocol.client_messages import (
     StreamIs,
 )
 from rewind_cluster.queries import ConditionRow, MatchRow
-from rewind_cluster.raft.log import RaftLog
+from rewind_cluster.raft.steady import SteadyRaft
 from rewind_cluster.tags import EMPTY_MAP, join_tags
 from rewind_node.partition import read_queue
 from rewind_node.partition.appends import appender, steady
@@ -42,7 +42,7 @@ SHORT_FORMS = (  # Each has what it returns when it leaves its work to the gener
     (SteadyAppender, "apply_singles", 0),
     (DataLeader, "is_idle", False),
     (ReadQueue, "serve_steady", None),
-    (RaftLog, "extend", None),
+    (SteadyRaft, "step_append", None),
     (StreamReader, "cached_chunk", None),
 )
 PARTITIONS = (1, 2)

@@ -192,7 +192,6 @@ class Elector:
         self._hear_leader(sender)
         return not self.quarantined
 
-    # Short form: `SteadyRaft._hear_commit`.
     def _hear_leader(self, leader: ReplicaId) -> None:
         """Restart the election timer, unless we cannot reach the leader, because it would not get our replies."""
         if leader not in self._disconnected:

@@ -41,7 +41,6 @@ SHORT_FORMS = (  # Each has what it returns when it leaves its work to the gener
     (SteadyAppender, "propose_draft", False),
     (SteadyAppender, "apply_singles", 0),
     (DataLeader, "is_idle", False),
-    (ReadQueue, "serve_steady", None),
     (SteadyRaft, "step_append", None),
     (StreamReader, "cached_chunk", None),
 )
@@ -149,9 +148,8 @@ def compare(run, monkeypatch):
         short = getattr(owner, name)
 
         def counted(*arguments, short=short, name=name):
-            served = taken["cached_chunk"]
             result = short(*arguments)
-            taken[name] += taken["cached_chunk"] - served if name == "serve_steady" else bool(result)
+            taken[name] += bool(result)
             return result
 
         monkeypatch.setattr(owner, name, counted)
@@ -185,12 +183,13 @@ def history(seed, hosts):
 @pytest.mark.parametrize(("seed", "hosts"), [(1, 3), (2, 3), (3, 3), (4, 5)])
 def test_replies_and_logs_are_the_same_without_the_short_forms(seed, hosts, monkeypatch):
     # An early read rightly misses an append that commits later in its turn. So early reads are left to the scripts.
-    monkeypatch.setattr(ReadQueue, "serve_steady", lambda *_: None)
+    serve = ReadQueue.serve
+    monkeypatch.setattr(ReadQueue, "serve", lambda *arguments, only_from_memory: only_from_memory or serve(*arguments))
 
     taken = compare(lambda: history(seed, hosts), monkeypatch)
 
     for _, name, _ in SHORT_FORMS:
-        assert taken[name] == 0 if name == "serve_steady" else taken[name] > 10, name
+        assert taken[name] > 10, name
 
 
 # Scripts. Each begins in the steady state with a cached stream, and asserts that its situation occurs.

@@ -20,7 +20,6 @@ class ContextCounters:
     read_bytes: int = 0
     subscriptions: int = 0  # those that are open now
 
-    # Short form: `ReadReplies.serve_cached_stream`.
     def count_read(self, rows: bytes) -> None:
         """Count a message with events."""
         self.reads += 1

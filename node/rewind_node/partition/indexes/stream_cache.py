@@ -81,34 +81,33 @@ class StreamCache:
         self.streams.move_to_end(key)
         return found
 
-    # Short form: `advance`.
     def put(self, key: Key, rows: list[ChunkRow], last_version: int, packed: bytes = b"") -> None:
         """Replace a stream's rows with consecutive ones that end at `last_version`, unless those are too large."""
         if sum(map(len, map(_events, rows))) > CACHED_STREAM_BYTES_MAX:
             return
         packed = bytes(memoryview(packed or pack_chunk(rows)))  # The copy leaves out the encoder's spare room.
+        self._keep(key, CachedStream(rows[0].first_version, last_version, rows[0].position, packed))
+
+    def advance(self, key: Key, after: int, newer: list[ChunkRow], last_version: int) -> bytes:
+        """Do a `get` that hits and, with `newer` rows, the `put` that follows it; return the rows, still packed."""
+        first_version, first_position, packed = advance_chunk(self.streams[key].rows, after, newer)
+        self.hits += 1
+        if newer:
+            self._keep(key, CachedStream(first_version, last_version, first_position, packed))
+        else:
+            self.streams.move_to_end(key)
+        return packed
+
+    def _keep(self, key: Key, stream: CachedStream) -> None:
         if (replaced := self.streams.get(key)) is None:
             self._keys[key[0]].setdefault(key[1], set()).add(key)
         else:
             self.size -= len(replaced.rows) + OVERHEAD_BYTES
-        self.streams[key] = CachedStream(rows[0].first_version, last_version, rows[0].position, packed)
+        self.streams[key] = stream
         self.streams.move_to_end(key)
-        self.size += len(packed) + OVERHEAD_BYTES
+        self.size += len(stream.rows) + OVERHEAD_BYTES
         while self.size > self.bytes_max:
             self.drop(next(iter(self.streams)))
-
-    def advance(self, key: Key, after: int, newer: list[ChunkRow], last_version: int) -> bytes:
-        """Do a `get` that hits and, with `newer` rows, the `put` that follows it; return the rows, still packed."""
-        before = self.streams[key].rows
-        first_version, first_position, packed = advance_chunk(before, after, newer)
-        self.hits += 1
-        self.streams.move_to_end(key)
-        if newer:
-            self.streams[key] = CachedStream(first_version, last_version, first_position, packed)
-            self.size += len(packed) - len(before)
-            while self.size > self.bytes_max:
-                self.drop(next(iter(self.streams)))
-        return packed
 
     def drop(self, key: Key) -> None:
         """Drop a stream, if it is cached."""

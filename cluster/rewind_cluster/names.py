@@ -143,7 +143,6 @@ def _check_text(what: str, text: object, bytes_max: int) -> str:
     return text
 
 
-@native_implementation()
 def checksums_of(names: Sequence[str]) -> list[int]:
     """Return the CRC-32 of each name."""
     return list(map(crc32, map(str.encode, names)))

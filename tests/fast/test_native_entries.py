@@ -5,7 +5,6 @@ from zlib import crc32
 
 import pytest
 
-from rewind_cluster.backups.entries import split_entries
 from rewind_cluster.deletion.records import Deletion, pack_deletion
 from rewind_cluster.entry import HEADER_BYTES, NO_DIGEST, RECORDS, SEALED_BYTES, Entry, EntryKind
 from rewind_cluster.errors import DamagedError
@@ -81,18 +80,6 @@ def test_entries_with_other_records_than_appends_are_found(native):
     found = agreed(native, "with_other_records", entries)
 
     assert found == [entry for entry in entries if not entry.event_count or MARK in entry.data]
-
-
-@pytest.mark.parametrize("seed", range(6))
-def test_joined_entries_are_split_identically(native, seed):
-    entries = random_log(Random(seed), 3)
-    first, second, third = (entry.data for entry in entries)
-
-    assert agreed(native, "split_entries", first + second + third) == split_entries(first + second + third) == entries
-    for changed in flipped(second):
-        agreed(native, "split_entries", first + changed + third)
-    for size in range(1, len(second)):
-        assert isinstance(agreed(native, "split_entries", first + second[:size]), str)
 
 
 def test_deletions_are_counted_identically(native):

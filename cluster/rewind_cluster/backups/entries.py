@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 from struct import Struct
 
-from rewind_cluster.entry import HEADER_BYTES, RECORDS, Entry
+from rewind_cluster.entry import HEADER_BYTES, Entry
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.fast import native_fast_path
 from rewind_cluster.records import RecordKind, iterate_body
@@ -13,7 +13,6 @@ _BODY_LENGTH = Struct(">36xI")  # An entry's header has the length of its body a
 _TOMBSTONE_TYPE = re.compile(rb"\$(?:deleted|truncated|erased)")
 
 
-@native_fast_path(RECORDS, Entry)
 def split_entries(data: bytes) -> list[Entry]:
     """Return the entries in `data` with their checksums verified, or raise `DamagedError`."""
     entries = []

@@ -108,22 +108,6 @@ def count_deletions(reference, entries):
     return reference([entry for entry in entries if not has_only_runs(entry.data)])
 
 
-def split_entries(reference, kind, Entry, joined):
-    cdef bytes data
-    cdef Py_ssize_t end, start = 0
-    entries = []
-    try:
-        data = joined
-        while start < len(data):
-            end = start + BODY_AT + number_at(data, start + BODY_BYTES_AT, 4)
-            entries.append(decode_ordinary(kind, Entry, cut(data, start, end)))
-            start = end
-        return entries
-    except (ValueError, TypeError, IndexError):
-        pass
-    return reference(joined)
-
-
 @cython.final
 @cython.internal
 cdef class PartCursor:

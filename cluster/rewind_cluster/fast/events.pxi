@@ -11,10 +11,6 @@ def set_fields(event, kind, data, event_id, metadata, tags):
     set_frozen(event, "tags", tags)
 
 
-def are_all(list column, kind):
-    return all(type(item) is kind for item in column)
-
-
 def types_and_datas(reference, Py_ssize_t type_max, Py_ssize_t data_max, tuple events):
     cdef Py_ssize_t size = 0
     types, datas = [], []

@@ -1,4 +1,4 @@
-# Native implementations that validate and hash names, for `rewind_cluster.names`.
+# Native implementations that validate names and their slots, for `rewind_cluster.names`.
 
 
 cdef bint is_plain(name, Py_ssize_t bytes_max):
@@ -22,11 +22,6 @@ cdef bint are_plain(names, Py_ssize_t bytes_max):
 
 def are_plain_names(Py_ssize_t bytes_max, names):
     return are_plain(names, bytes_max)
-
-
-def checksums_of(names):
-    cdef str name
-    return [crc32(name.encode()) for name in names]
 
 
 def are_in_slots(int64_t slots, checksums, int64_t start, int64_t stop):

@@ -8,8 +8,6 @@ from bisect import bisect_right
 from collections.abc import Collection, Iterator
 from itertools import chain, islice
 
-from rewind_cluster.fast import native_implementation
-
 BUCKET_NAMES = 2048  # the average size of a bucket; sorting one takes less than a millisecond
 SAMPLES_PER_BUCKET = 8  # enough that few buckets are much larger than the average, whatever the names
 
@@ -32,16 +30,11 @@ class SampleSort:
     def distribute(self, count_max: int) -> int:
         """Distribute up to `count_max` names and return how many. Fewer than that sets `distributed`."""
         names = list(islice(self._rest, count_max))
-        _deal(names, self._bounds, self._buckets)
+        for name in names:
+            self._buckets[bisect_right(self._bounds, name)].append(name)
         self.distributed = len(names) < count_max
         return len(names)
 
     def in_order(self) -> Iterator[str]:
         """Return the names in order; consume them only once `distributed` is set. Each bucket is sorted lazily."""
         return chain.from_iterable(map(sorted, self._buckets))
-
-
-@native_implementation()
-def _deal(names: list[str], bounds: list[str], buckets: list[list[str]]) -> None:
-    for name in names:
-        buckets[bisect_right(bounds, name)].append(name)

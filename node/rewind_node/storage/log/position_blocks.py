@@ -20,7 +20,6 @@ from itertools import chain, starmap
 from operator import attrgetter, lt
 
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.fast import native_fast_path
 from rewind_node.storage.base.damaged_keys import restore_index_keys
 from rewind_node.storage.base.layout import POSITIONS, U64, U64_MAX, PositionRow, context_end, seal, unseal
 from rewind_node.storage.base.tables import Pair, Tables
@@ -65,8 +64,6 @@ def _offsets(rows: Sequence[PositionRow]) -> list[int]:
     return offsets
 
 
-# Short form: `unpack_positions` in `fast/ranges.pxi`.
-@native_fast_path(PositionRow)
 def unpack_positions(first: int, last: int, key: bytes, value: bytes) -> list[PositionRow]:
     """Return a block's rows that hold any of the positions `first` to `last`, or raise `DamagedError`."""
     payload = unseal(POSITIONS, key, value)

@@ -136,7 +136,7 @@ class CheckpointWriter:
         found = self._cache.attempt(self, self._segments.unconfirmed, context, continued, expired_index)
         return continued if found is WAITING else found
 
-    # Short form: `StreamSegments.unconfirmed`.
+    # Short form: `unconfirmed` in `fast/streams.pxi`.
     def _check_continued(self, context: int, first: StreamVersion) -> None:
         """Raise `DamagedError` unless a stream's first row in memory continues its unexpired rows in the store."""
         stream, first_version = first[0].decode(), first[1]

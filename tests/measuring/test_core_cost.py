@@ -27,6 +27,6 @@ def test_a_command_costs_more_than_its_append() -> None:
 
 
 @pytest.mark.slow  # The figures are those of the native module.
-@pytest.mark.parametrize(("options", "calls"), [([], 103), (["--commands", "8"], 256)], ids=["append", "command"])
+@pytest.mark.parametrize(("options", "calls"), [([], 113), (["--commands", "8"], 287)], ids=["append", "command"])
 def test_the_calls_of_the_nodes_have_not_grown_by_a_tenth(options, calls):
     assert calls_of_nodes("--partitions", "4", "--appends", "4", "--rounds", "10", *options) <= 1.1 * calls

@@ -8,6 +8,25 @@ from pathlib import Path
 FILE_BYTES_MAX = 1024 * 1024  # several times a bundle of all public root certificates
 
 
+def is_directory(path: Path) -> bool:
+    """Return whether a path leads to a folder. Unlike `Path.is_dir`, it raises `OSError` if that cannot be known."""
+    return stat.S_ISDIR(_mode(path))
+
+
+def is_regular_file(path: Path) -> bool:
+    """Return whether a path leads to a file. Unlike `Path.is_file`, it raises `OSError` if that cannot be known."""
+    return stat.S_ISREG(_mode(path))
+
+
+def _mode(path: Path) -> int:
+    try:
+        return path.stat().st_mode
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+            return 0
+        raise
+
+
 def file_stamp(path: Path) -> tuple[int, ...]:
     """Return a value that changes when a file is written, replaced or made readable, or when a link is redirected."""
     try:

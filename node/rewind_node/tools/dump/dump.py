@@ -31,6 +31,7 @@ from rewind_cluster.columns import ID_BYTES, Events, starts, unpack_events
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind, read_first_index
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.records import RecordKind, iterate_body, unpack_marking, unpack_run
+from rewind_cluster.util.files import is_regular_file
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.errors import StorageFailedError
 from rewind_node.storage.data_directory import SHARD, DataDirectoryLock, check_database, read_format
@@ -81,7 +82,7 @@ def dump(path: Path, write: Callable[[str], object], *, with_events: bool = Fals
 
 
 def _dump(path: Path, write: Callable[[str], object], *, with_events: bool) -> None:
-    if not (path / SHARD / DATA_FILE).is_file():
+    if not is_regular_file(path / SHARD / DATA_FILE):
         raise StorageFailedError(f"{path} holds no data of a node; name the directory given as its data directory")
     lock = DataDirectoryLock(path, create=False)
     try:

@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from rewind_cluster.util.files import is_directory, is_regular_file
 from rewind_node.storage.base.compression import FRAME_STARTS, PLAIN_BYTES_MAX, open_frame
 from rewind_node.storage.base.errors import StorageFailedError
 from rewind_node.storage.data_directory import SHARD
@@ -83,7 +84,7 @@ def search(path: Path, text: bytes, write: Callable[[str], object]) -> int:
 
 def _contents_of_node(path: Path) -> Iterator[tuple[Path, Content]]:
     try:
-        if not (path / SHARD / DATA_FILE).is_file():
+        if not is_regular_file(path / SHARD / DATA_FILE):
             raise StorageFailedError(
                 f"{path} holds no data of a node, because {SHARD}/{DATA_FILE} is missing; name the directory given as "
                 "its data directory, and check that its volume is mounted"
@@ -100,8 +101,8 @@ def _contents_of_node(path: Path) -> Iterator[tuple[Path, Content]]:
 
 def _contents_below(path: Path) -> Iterator[tuple[Path, Content]]:
     with suppress(FileNotFoundError):  # A running node has finished a defragmentation.
-        if path.is_file():
+        if is_regular_file(path):
             yield from ((path, content) for content in contents(path))
-        elif path.is_dir() and path.name != "lost+found":  # `shard-0` may be a mount point.
+        elif is_directory(path) and path.name != "lost+found":  # `shard-0` may be a mount point.
             for each in sorted(path.iterdir()):
                 yield from _contents_below(each)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from rewind.cli.moving.sources.formats import LIKE_A_DATABASE, entries_of
 from rewind.errors import InvalidArgument
+from rewind_cluster.util.files import is_directory
 
 WILDCARDS = frozenset("*?")  # Brackets are none in those shells.
 
@@ -43,7 +44,7 @@ def _matches(path: Path, parts: Sequence[str], above: frozenset[Path]) -> Iterat
     elif parts[0] != "**":
         for entry in _named(path, parts[0]):
             yield from _matches(entry, parts[1:], above)
-    elif path.is_dir() and (real := path.resolve()) not in above:
+    elif is_directory(path) and (real := path.resolve()) not in above:
         yield from _matches(path, parts[1:] or ["*"], above)
         for entry in _named(path, "*"):
             yield from _matches(entry, parts, above | {real})
@@ -51,7 +52,7 @@ def _matches(path: Path, parts: Sequence[str], above: frozenset[Path]) -> Iterat
 
 def _named(folder: Path, pattern: str) -> Iterator[Path]:
     """Yield the entries whose names match. Only a pattern that begins with a dot matches a hidden one."""
-    for entry in entries_of(folder) if folder.is_dir() else ():
+    for entry in entries_of(folder) if is_directory(folder) else ():
         is_hidden = entry.name.startswith(".") and not pattern.startswith(".")
         if not is_hidden and fnmatch.fnmatch(entry.name, pattern.replace("[", "[[]")):
             yield entry

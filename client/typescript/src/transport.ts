@@ -25,10 +25,25 @@ export const withFetch: Transport = (url, { headers, body, signal }) =>
   fetch(url, {
     ...(body === undefined ? {} : post(body)),
     ...UNCACHED,
+    ...(url.startsWith("https:") ? withoutHttp2() : {}),
     headers,
     redirect: "manual", // A redirection could turn a POST into a GET.
     signal,
   });
+
+type Dispatch = (options: object, handler: unknown) => boolean;
+type WithDispatcher = Record<symbol, { compose(intercept: (next: Dispatch) => Dispatch): unknown } | undefined>;
+
+/**
+ * Keeps Node's `fetch` to HTTP/1.1, and does nothing elsewhere. Over HTTP/2 it fails the POSTs that a proxy's graceful
+ * close has refused, and sends each new try on the same silent connection for up to two minutes.
+ */
+function withoutHttp2(): object {
+  new Headers(); // Node makes its dispatcher at the first use of the Fetch API.
+  const own = (globalThis as unknown as WithDispatcher)[Symbol.for("undici.globalDispatcher.2")];
+  const dispatcher = own?.compose((next) => (options, handler) => next({ ...options, allowH2: false }, handler));
+  return dispatcher ? { dispatcher } : {};
+}
 
 function post(json: string): RequestInit {
   // If a reused connection breaks, Deno silently sends the request again, unless its body is a stream.

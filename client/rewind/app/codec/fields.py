@@ -6,7 +6,7 @@ pydantic and attrs are optional, so their classes are recognised by their attrib
 from collections.abc import Callable, Iterator
 from dataclasses import MISSING, fields, is_dataclass
 from functools import lru_cache
-from types import NoneType, UnionType
+from types import GenericAlias, NoneType, UnionType
 from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_type_hints
 
 import msgspec
@@ -86,12 +86,20 @@ def _is_excluded(*infos: object) -> bool:
 def union_members(union: Any) -> list[Any]:
     """Return the members of a union, which may contain `Annotated` and the aliases of `type` statements."""
     if hasattr(union, "__value__"):
-        return union_members(union.__value__)
+        return union_members(_aliased(union))
     if get_origin(union) is Annotated:
         return union_members(get_args(union)[0])
     if get_origin(union) in (Union, UnionType):
         return [cls for member in get_args(union) for cls in union_members(member)]
     return [union]
+
+
+def _aliased(alias: Any) -> Any:
+    """Return the value of a `type` statement, with the arguments of a generic one filled in."""
+    value: Any = GenericAlias(list, (alias.__value__,))  # Unlike a bare type variable, this takes arguments.
+    if (given := dict(zip(alias.__type_params__, get_args(alias), strict=False))) and value.__parameters__:
+        value = value[tuple(given.get(each, each) for each in value.__parameters__)]
+    return get_args(value)[0]
 
 
 def _rivals(annotation: object, outer: tuple[object, ...]) -> Iterator[type]:

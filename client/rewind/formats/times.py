@@ -15,6 +15,8 @@ from rewind_cluster.util.formatting import ISO_TIME, parse_iso_time
 _BELOW_MICROSECONDS = re.compile(r"(?:\.000000|(\.\d{6}))\d+Z\Z")
 # These would pass for times with an offset: a Unix time before a zone, and minutes behind a dash.
 _ONLY_LIKE_AN_OFFSET = re.compile(r"\d{9}.*|[-\d]{8,10}\D\d\d-\d+")
+# Exports have such times, because Python took a colon for the decimal point before 3.14.
+_COLON_BEFORE_FRACTION = re.compile(r"(?<=[^-+:]\d\d:\d\d:\d\d):(?=\d)")
 _SPACE_BEFORE_OFFSET = re.compile(r"([.,]\d+) (?=[-+Z])")
 
 
@@ -66,7 +68,7 @@ def _readable(given: str) -> str:
 
 def _from_iso(given: str) -> datetime:
     try:
-        return datetime.fromisoformat(given)
+        return datetime.fromisoformat(_COLON_BEFORE_FRACTION.sub(".", given))
     except ValueError:
         raise _invalid_time(given) from None
 

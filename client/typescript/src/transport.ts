@@ -31,8 +31,13 @@ export const withFetch: Transport = (url, { headers, body, signal }) =>
     signal,
   });
 
-type Dispatch = (options: object, handler: unknown) => boolean;
-type WithDispatcher = Record<symbol, { compose(intercept: (next: Dispatch) => Dispatch): unknown } | undefined>;
+type Dispatch = (options: object, handler: object) => boolean | undefined;
+type Dispatcher = { dispatch: Dispatch; compose(intercept: (next: Dispatch) => Dispatch): unknown };
+
+/** Returns the program's dispatcher for a version of undici's interface, from where undici's README says it is. */
+function globalDispatcher(version: 1 | 2): Dispatcher | undefined {
+  return Reflect.get(globalThis, Symbol.for(`undici.globalDispatcher.${version}`));
+}
 
 /**
  * Keeps Node's `fetch` to HTTP/1.1, and does nothing elsewhere. Over HTTP/2 it fails the POSTs that a proxy's graceful
@@ -40,8 +45,10 @@ type WithDispatcher = Record<symbol, { compose(intercept: (next: Dispatch) => Di
  */
 function withoutHttp2(): object {
   new Headers(); // Node makes its dispatcher at the first use of the Fetch API.
-  const own = (globalThis as unknown as WithDispatcher)[Symbol.for("undici.globalDispatcher.2")];
-  const dispatcher = own?.compose((next) => (options, handler) => next({ ...options, allowH2: false }, handler));
+  const dispatcher = globalDispatcher(2)?.compose((next) => (options, handler) => {
+    if ("onRequestStart" in handler) return next({ ...options, allowH2: false }, handler);
+    return globalDispatcher(1)?.dispatch(options, handler); // The program has installed the `fetch` of undici 6 or 7.
+  });
   return dispatcher ? { dispatcher } : {};
 }
 

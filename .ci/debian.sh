@@ -8,7 +8,6 @@ install_packages() {
 
 need_packages_for_quick_tier() {
     local missing=()
-    test -x /usr/bin/python3 || missing+=(python3) # for the last release
     command -v gcc >/dev/null || missing+=(gcc libc6-dev)
     command -v git >/dev/null || missing+=(git) # for the source of the last release
     command -v nsenter >/dev/null && command -v setpriv >/dev/null || missing+=(util-linux)

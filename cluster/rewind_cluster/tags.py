@@ -2,8 +2,8 @@
 
 Tags are the first pair of the metadata, under the key `$tags`. The map's header and that key use longer forms of
 msgpack than a packer would choose: `de`, a two-byte count of pairs, `d9 05`, `$tags`. So an event's bytes alone decide
-whether it has tags, an ordinary key `$tags` stays ordinary, and programs that know no tags keep them as metadata. An
-ordinary key would give old events tags that the index lacks, and 0.3.0 would drop a column of their own.
+whether it has tags, and an ordinary key `$tags` stays ordinary. Otherwise stored events with such a key would have tags
+that the index lacks.
 """
 
 from collections.abc import Sequence

@@ -24,8 +24,7 @@ class Deletion(NamedTuple):
     `first_version` are deleted (1 deletes none), and those in `erased` lose their content. `is_whole` means that the
     stream itself is deleted, so that listings omit it while the tombstone is its last event.
 
-    With `fields`, the events in `erased` lose only those. `first_version` is then 0, which programs before 0.7.0 refuse
-    to read. They would otherwise erase the whole events.
+    With `fields`, the events in `erased` lose only those, and `first_version` is 0.
 
     A deletion acts only on entries up to its own, because a stream whose events have all expired reuses its versions.
     """

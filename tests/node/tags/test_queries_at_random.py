@@ -129,7 +129,7 @@ class Partition:
     def rebuild(self):
         """Rebuild the index from the log, as a restore, a repair and a new replica do."""
         self.store = Store(MemoryEngine())
-        self.store.raise_format(feature_levels.TAGS)
+        self.store.raise_format(feature_levels.COMPACT_ROWS - 1)
         self.store.create_partition(1)
         self.store.append_entries(1, self.log)
         self.restart(0)

@@ -23,7 +23,7 @@ from rewind import NewEvent
 from rewind_cluster.backups.chains import chains_in
 from rewind_cluster.backups.reader import BackupFile
 from rewind_cluster.backups.urls import open_repository
-from rewind_cluster.feature_levels import COMPRESSION
+from rewind_cluster.feature_levels import COMPACT_ROWS
 from rewind_node.cli import execute
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.log.store import Store
@@ -184,7 +184,7 @@ def test_erased_fields_leave_all_files_backups_and_copies_and_the_other_values_s
         found = len(directories), backup_has_word(repository, value), value.decode() in repr(rows)
         assert found == ((3, True, True) if value in kept else (0, False, False))
     assert (undone["kind"], len(undone["fields"])) == ("erase_fields", 4)
-    assert restore("whole")[1] == restore("split", "--split", "2")[1] == COMPRESSION
+    assert restore("whole")[1] == restore("split", "--split", "2")[1] == COMPACT_ROWS
     cluster.stop()
     assert_restorable(make_cluster(nodes=1, name="restored"), repository, expected)
 
@@ -244,7 +244,7 @@ def test_a_corrupt_key_that_no_reader_needs_does_not_keep_deleted_data_on_the_di
             store.append(f"stream-{number}", NewEvent("Public", bytes(14_000)))
         for _ in range(100):  # The positions then have several blocks.
             store.append("small", NewEvent("Small", b""))
-        until(lambda: cluster.status()["level"] >= COMPRESSION, "the cluster has its level")
+        until(lambda: cluster.status()["level"] >= COMPACT_ROWS, "the cluster has its level")
     cluster.stop()
     file = cluster.nodes[0].directory / "shard-0" / "data.mdb"
     with closing(LmdbEngine.open(file.parent)) as engine:

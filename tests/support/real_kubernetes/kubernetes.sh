@@ -262,7 +262,7 @@ off() {
 credentials() (
     cd "$state"
     local new=(openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 30)
-    "${new[@]}" -keyout ca.key -out ca.crt -subj /CN=test-ca -addext keyUsage=keyCertSign # 0.12.0 needs it on this Python.
+    "${new[@]}" -keyout ca.key -out ca.crt -subj /CN=test-ca
     "${new[@]}" -keyout admin.key -out admin.crt -subj /O=system:masters/CN=admin -CA ca.crt -CAkey ca.key \
         -addext basicConstraints=CA:FALSE -addext "subjectAltName=IP:$hub,IP:10.79.0.1,DNS:kubernetes.default.svc"
     openssl genrsa -out accounts.key 2048

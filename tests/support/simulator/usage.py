@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from histories.history import Outcome
 
 from rewind_cluster.entry import Entry
-from rewind_cluster.feature_levels import CONTEXT_USAGE
+from rewind_cluster.feature_levels import COMPACT_ROWS
 from rewind_node.partition.data_partition import DataPartition
 from simulator.clients.recording import Records
 from simulator.faults import limits
@@ -39,7 +39,7 @@ def _sound_replicas(world: World) -> Iterator[tuple[Host, DataPartition]]:
 
 def _unsettled(world: World) -> Iterator[str]:
     for host, replica in _sound_replicas(world):
-        if replica.store.format >= CONTEXT_USAGE and not replica.index.sizes.is_complete:
+        if replica.store.format >= COMPACT_ROWS and not replica.index.sizes.is_complete:
             yield f"partition {replica.partition} on {host.name} does not finish counting"
     leaders = {partition: world.leader(partition) for partition in range(1, world.shape.partitions + 1)}
     for host in leaders.values() if all(leaders.values()) else ():

@@ -383,7 +383,6 @@ class GroupState:
         fields = (self.checkpoint, self.owner, self.epoch, self.max_attempts, self.settled, failed, parked)
         delays = [(position, *delay) for position, delay in self.retry_delays.items()]
         waits = (delays, self.backlogs, self.sequence, self.blocked_below, *([True] if self.needs_pruning else []))
-        # A state without the newer fields keeps the shorter format, which older versions can read.
         return ENCODER.encode((*fields, *waits) if any(waits) else fields)
 
     @classmethod

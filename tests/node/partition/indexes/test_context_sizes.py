@@ -4,7 +4,7 @@ import pytest
 
 from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.feature_levels import CONTEXT_USAGE, ERASED_FIELDS
+from rewind_cluster.feature_levels import COMPACT_ROWS
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.indexes import context_sizes
 from rewind_node.partition.indexes.context_sizes import ContextSizes
@@ -18,7 +18,7 @@ SIZE = len(ENTRIES[0].data)
 ALL = {1: 3 * SIZE, 2: 3 * SIZE}
 
 
-def checkpointed(data_format=CONTEXT_USAGE):
+def checkpointed(data_format=COMPACT_ROWS):
     store = Store(MemoryEngine())
     store.raise_format(data_format)
     store.create_partition(1)
@@ -45,13 +45,13 @@ def test_a_restart_finds_the_count_of_the_checkpoint():
 
 
 def test_nothing_is_stored_that_an_older_version_would_leave_outdated():
-    assert not checkpointed(ERASED_FIELDS).engine.count(layout.SIZES)
+    assert not checkpointed(COMPACT_ROWS - 1).engine.count(layout.SIZES)
 
 
 def test_older_entries_are_counted_once_across_restarts_and_compactions(monkeypatch):
     monkeypatch.setattr(context_sizes, "SLICE_ENTRIES", 2)
-    store = checkpointed(ERASED_FIELDS)
-    store.raise_format(CONTEXT_USAGE)
+    store = checkpointed(COMPACT_ROWS - 1)
+    store.raise_format(COMPACT_ROWS)
     sizes = ContextSizes(1, store, 6)
     sizes.count_slice()
 
@@ -95,7 +95,7 @@ def test_a_crash_during_a_repair_that_has_fetched_compacted_entries_starts_a_rec
 
 
 def test_a_corrupt_entry_is_not_counted():
-    store, data = checkpointed(ERASED_FIELDS), bytearray(ENTRIES[0].data)
+    store, data = checkpointed(COMPACT_ROWS - 1), bytearray(ENTRIES[0].data)
     data[6] ^= 1
     store.engine.put(layout.log_table(1), [(layout.U64.pack(1), bytes(data))])
 

@@ -33,7 +33,7 @@ class ColdStore:
 
     def __init__(self, segments, each, expired):
         self.store, self.head = Store(MemoryEngine()), segments * each
-        self.store.raise_format(feature_levels.TAGS)
+        self.store.raise_format(feature_levels.COMPACT_ROWS - 1)
         self.store.create_partition(1)
         self.index = EventIndex(1, self.store, 0)
         for version in range(1, self.head + 1):

@@ -16,7 +16,7 @@ from structlog.testing import capture_logs
 
 from rewind_cluster.entry import HEADER_BYTES, Entry
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.feature_levels import COMPRESSION
+from rewind_cluster.feature_levels import COMPACT_ROWS
 from rewind_node.partition.repair import Repair, RepairPhase
 from rewind_node.storage.base import compression
 from rewind_node.storage.base.compression import MAGIC, TRAILER, Compression, is_compressed, plain_size
@@ -73,7 +73,7 @@ def encoded(*values, page_value_bytes=PIECE_BYTES):
 
 def opened(path, *, is_on):
     directory = DataDirectory.open(path)
-    directory.store.raise_format(COMPRESSION)
+    directory.store.raise_format(COMPACT_ROWS)
     directory.store.set_compression(is_on=is_on)
     directory.store.create_partition(1)
     directory.store.put_replica_state(1, ReplicaState(replica=1, term=1))
@@ -107,7 +107,7 @@ def test_every_read_gives_what_was_written_also_after_a_crash_and_with_the_setti
     engine = machine.crash()
     engine.compression.is_on = False
 
-    assert (Store(engine).format, forms(engine)) == (COMPRESSION, [True] * 20)
+    assert (Store(engine).format, forms(engine)) == (COMPACT_ROWS, [True] * 20)
     assert [engine.floor(LOG, key) for key, _ in rows] == [(key, engine.get(LOG, key)) for key, _ in rows] == rows
     assert engine.run(LOG, b"", 20) == engine.around(LOG, rows[9][0], 20) == rows
     assert list(engine.scan(LOG, b"", TABLE_END, reverse=True)) == rows[::-1]

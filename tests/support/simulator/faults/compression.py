@@ -32,7 +32,7 @@ def switch_now_and_then(world: World, plan: Plan) -> None:
     def poll() -> None:
         if (cluster_map := newest_map(world)) is not None:
             is_on = cluster_map.settings.compression
-            assert not is_on or cluster_map.level >= feature_levels.COMPRESSION, (
+            assert not is_on or cluster_map.level >= feature_levels.COMPACT_ROWS, (
                 "compression is on below its feature level"
             )
             if random.random() < (OFF_CHANCE if is_on else ON_CHANCE) and not cluster_map.first_changes():
@@ -49,6 +49,6 @@ def _count_rows(world: World) -> None:
         rows = (row for name in tables for row in host.engine.scan(name, b"", TABLE_END, stored=True))
         world.tally[ROWS] += (count := sum(is_compressed(value) for _, value in rows))
         if count and host.node is not None:
-            assert host.node.state.store.format >= feature_levels.COMPRESSION, (
+            assert host.node.state.store.format >= feature_levels.COMPACT_ROWS, (
                 "an older version would open compressed rows"
             )

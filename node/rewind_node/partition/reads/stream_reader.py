@@ -13,6 +13,7 @@ from itertools import accumulate, chain, compress, islice, pairwise, takewhile, 
 from itertools import count as counter
 from typing import Any, NamedTuple
 from uuid import UUID
+from zlib import crc32
 
 from rewind_cluster.columns import ID_BYTES, pack_events, unpack_events
 from rewind_cluster.entry import (
@@ -27,7 +28,7 @@ from rewind_cluster.entry import (
 from rewind_cluster.errors import ClusterError, DamagedError
 from rewind_cluster.fast import native_fast_path, native_implementation
 from rewind_cluster.names import STREAM_BYTES_MAX
-from rewind_cluster.protocol.client_messages import ChunkRow, Code
+from rewind_cluster.protocol.client_messages import ChunkRow, Code, pack_chunk
 from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.records import VERSION_MAX, RecordKind, iterate_body, unpack_record, unpack_run
 from rewind_cluster.repetitions import FINGERPRINT_BYTES, Difference, fingerprints, first_difference
@@ -47,6 +48,7 @@ OPEN_RUNS_MAX = 8
 SHORT_CHUNK_PARTS_MIN = 64  # With fewer parts before a miss of the page cache, a read prefers to wait for the rest.
 _SPLIT = bytes([SPLIT_FORMAT])  # An entry's second byte is its format.
 _ORDINARY = bytes([ENTRY_FORMAT])
+_NO_APPENDS = pack_chunk([])
 
 
 class Chunk(NamedTuple):
@@ -336,13 +338,15 @@ class StreamReader:
     ) -> tuple[bytes, int, int] | None:
         """Return a forward `chunk`'s packed appends, `version` and `opened_bytes`, or None to leave the read to it.
 
-        This is its short form for a command: the cache has all of the rest of the stream but the last append, and the
-        context has no deletions. It uses only memory. The read must allow more than `CACHED_STREAM_BYTES_MAX`.
+        This is its short form for a command: the stream is new, or the cache has all of its rest but the last append,
+        and the context has no deletions. It uses only memory. The read must allow more than `CACHED_STREAM_BYTES_MAX`.
         """
         index, key = self._index, (self._partition, context, stream)
         found = index.cache.streams.get(key)
         if found is None or not found.first_version <= after + 1 <= found.last_version:
-            return None
+            may_be_new = found is None and context not in index.deletions.contexts
+            is_new = may_be_new and index.streams.head_from_memory(context, stream, crc32(stream.encode())) == 0
+            return (_NO_APPENDS, 0, 0) if is_new else None
         if context in index.deletions.contexts or (row := index.streams.last_row_in_memory(context, stream)) is None:
             return None
         first_version, event_count, entry_index, offset, length = row

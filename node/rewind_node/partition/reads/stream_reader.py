@@ -13,7 +13,6 @@ from itertools import accumulate, chain, compress, islice, pairwise, takewhile, 
 from itertools import count as counter
 from typing import Any, NamedTuple
 from uuid import UUID
-from zlib import crc32
 
 from rewind_cluster.columns import ID_BYTES, pack_events, unpack_events
 from rewind_cluster.entry import (
@@ -344,8 +343,7 @@ class StreamReader:
         index, key = self._index, (self._partition, context, stream)
         found = index.cache.streams.get(key)
         if found is None or not found.first_version <= after + 1 <= found.last_version:
-            may_be_new = found is None and context not in index.deletions.contexts
-            is_new = may_be_new and index.streams.head_from_memory(context, stream, crc32(stream.encode())) == 0
+            is_new = found is None and context not in index.deletions.contexts and index.streams.is_new(context, stream)
             return (_NO_APPENDS, 0, 0) if is_new else None
         if context in index.deletions.contexts or (row := index.streams.last_row_in_memory(context, stream)) is None:
             return None

@@ -33,7 +33,7 @@ from stores.postgresql_servers import EncryptedPostgresqlServers, PostgresqlServ
 from stores.rewind_servers import EncryptedRewindServers, RewindServers
 from tables import OUTPUT, cell, conditions, publish, rounded
 
-from rewind.app.commands.cache import LEASE_S
+from rewind.app.commands.entries import LEASE_S
 from rewind.bench.fleet import BenchError
 
 STREAM_EVENTS = 20

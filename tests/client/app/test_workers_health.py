@@ -5,6 +5,7 @@ import gc
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from datetime import timedelta
 from http.client import HTTPConnection
 from threading import Event
 
@@ -96,14 +97,17 @@ def test_a_scrape_that_waits_and_fails_neither_holds_up_the_probe_nor_shows_the_
         may_fail.wait()
         raise OSError("password=secret")
 
-    monkeypatch.setattr(Workers, "_lags", stuck)
-    with Workers(view(store), listen=address), ThreadPoolExecutor(1) as pool:
+    monkeypatch.setattr((projection := view(store))._runner, "lag", stuck)
+    with Workers(projection, listen=address), ThreadPoolExecutor(1) as pool:
         scrape = pool.submit(get, address, "/metrics")
         until(is_asked.is_set)
         probed = get(address, "/livez")[0]
         may_fail.set()
 
-        assert (probed, scrape.result()) == (200, (503, "OSError; see the log\n"))
+        status, text = scrape.result()
+
+    assert (probed, status, "secret" in text) == (200, 200, False)
+    assert float(text.split()[-1]) == pytest.approx(timedelta.max.total_seconds())
 
 
 def test_silent_callers_hold_a_bounded_number_of_threads_and_do_not_hold_up_the_end(store, monkeypatch):

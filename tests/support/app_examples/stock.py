@@ -7,7 +7,7 @@ from functools import partial
 import rewind
 from app_examples.domain import WAIT_S
 from rewind.app import AsyncCommands, AsyncReactor, Codec, Commands, Reactor
-from rewind.app.commands import stream_commands
+from rewind.app.commands import drafts
 
 ACK_INTERVAL_S = 2  # the longest, so that a kill loses many acknowledgements
 
@@ -72,7 +72,5 @@ async def _run_async(url):
 
 
 def plant_missing_receipt():
-    draft = stream_commands._Command._draft
-    stream_commands._Command._draft = lambda command, stream, decision: (
-        draft(command, stream, decision) if decision else None
-    )
+    draft = drafts.Drafter._draft
+    drafts.Drafter._draft = lambda *arguments: draft(*arguments) if arguments[-1] else None

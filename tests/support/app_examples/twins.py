@@ -9,9 +9,9 @@ from uuid import uuid4
 from zlib import crc32
 
 import rewind
-from app_examples.domain import WAIT_S, Added, RefusedError, append, commands_on, ring
+from app_examples.domain import WAIT_S, Added, RefusedError, append, commands_on, ring, stop_cache_clock
 from rewind.app import Timer, Timers
-from rewind.app.commands import cache, folding, stream_commands
+from rewind.app.commands import entries, speculation
 from rewind.core import core
 from rewind.events import TOMBSTONE_TYPES
 
@@ -23,9 +23,7 @@ DIFFERENT = "speculative commands differ"
 
 def stop_clock(monkeypatch):
     """Return a clock for the caches that only the test moves, and let no slow machine end an era."""
-    clock = SimpleNamespace(now_s=0)
-    for module in (cache, folding, stream_commands):
-        monkeypatch.setattr(module, "now_s", lambda: clock.now_s)
+    clock = stop_cache_clock(monkeypatch)
     monkeypatch.setattr(core, "STALL_US", 10**9)
     return clock
 
@@ -104,7 +102,7 @@ class Twins:
         name, *arguments = self._random.choice(calls)
         for side in self.sides:
             getattr(side.store, name)(stream, *arguments, **{} if name == "erase" else {"force": True})
-        self._clock.now_s += cache.TRUSTED_S  # Until then, a repeated ID may return erased data on either side.
+        self._clock.now_s += entries.TRUSTED_S  # Until then, a repeated ID may return erased data on either side.
 
     def _fire(self, _stream):
         self.both(lambda side: Timers(side.caches[0], {"t": ring}, prefix="").fire_due(datetime.now(UTC)))
@@ -123,7 +121,7 @@ class Twins:
             self.both(lambda side, stream=stream, others=others: append(side.store, stream, *others).version)
         self._clock.now_s += 2
         for side in self.sides:  # A pause would hide what a guess does.
-            side.caches[0]._executor.paused_guesses.update(dict.fromkeys(stream_commands._Guess, 0))
+            side.caches[0]._executor.paused_guesses.update(speculation.no_pauses())
         for stream in STREAMS:
             self.both(partial(_execute, 0, stream, partial(_decide, "event", 0), {}))
 

@@ -71,7 +71,7 @@ class Timer:
     def keep() -> Timer:
         """Return what writes the pending timers again, so that a truncation before the decision keeps them.
 
-        The timers inherit this command's metadata. Do not set them again from `pending()`, which could fire one twice.
+        The timers keep their metadata. Do not set them again from `pending()`, which could fire one twice.
         """
         return _Keep("*", EPOCH)
 
@@ -106,23 +106,32 @@ class TimerSource(NamedTuple):
 
 
 def sources_in(
-    timers: Mapping[str, datetime],
-    event_id: UUID,
-    provenance: str | None,
-    stored: Mapping[str, Any],
-    inherited: dict[str, Any],
+    timers: Mapping[str, datetime], identity: str | UUID, stored: Mapping[str, Any], inherited: dict[str, Any]
 ) -> dict[str, TimerSource]:
-    """Return the source of each timer of an event: that event, unless its `stored` metadata names another."""
+    """Return the source of each timer of an event: that event, unless its `stored` metadata names another.
+
+    `identity` is the event's provenance, or else its ID. That is not enough, because a command's ID can be used again.
+    """
     identities, metadata = (_dict_or(stored.get(key), {}) for key in (SOURCES_KEY, METADATA_KEY))
     if isinstance(once := stored.get(ONCE_KEY), list):
         inherited = inherited | {ONCE_KEY: once}
-    # The ID is not enough, because a command's ID can be used again after a deletion.
     return {
         name: TimerSource(
-            str(identities.get(name) or provenance or f"{event_id.hex}:{(at - EPOCH) // MICROSECOND}"),
+            str(
+                identities.get(name)
+                or (f"{identity.hex}:{(at - EPOCH) // MICROSECOND}" if isinstance(identity, UUID) else identity)
+            ),
             _dict_or(metadata.get(name), inherited),
         )
         for name, at in timers.items()
+    }
+
+
+def repeated_sources(sources: Mapping[str, TimerSource]) -> dict[str, Any]:
+    """Return the metadata by which a `$timers` event outlasts the earlier ones that have set these timers."""
+    return {
+        SOURCES_KEY: {name: each.identity for name, each in sources.items()},
+        METADATA_KEY: {name: each.metadata for name, each in sources.items()},
     }
 
 

@@ -1,35 +1,21 @@
-"""The class `Codec`: objects to events and back, by the tables of its `Definition`."""
+"""The class `Codec`: signatures and reference. `coder` has the logic."""
 
-from codecs import BOM_UTF8
 from collections.abc import Callable, Iterable, Mapping
-from functools import cached_property
 from typing import TYPE_CHECKING, Any, overload
 from uuid import UUID
 
-import msgspec
-
-from rewind.app.base.interrupts import is_interrupt, raise_if_interrupt, succeeds
-from rewind.app.base.logs import log
 from rewind.app.codec.checking import Checker, CheckReport
-from rewind.app.codec.comparison import lost_field
-from rewind.app.codec.converting import Parts, Unconverted, foreign_result, parts_in
-from rewind.app.codec.decoders import ClassDecoder, FunctionDecoder
+from rewind.app.codec.coder import Coder, Metadata
 from rewind.app.codec.defining import define
-from rewind.app.codec.deletions import Erased, Tombstone, tombstone_of
+from rewind.app.codec.deletions import Erased, Tombstone
 from rewind.app.codec.deriving import Definition
-from rewind.app.codec.errors import LEFT_OUT, SplitEvent, UndecodableEvent, UnreadableEvent, foreign_class, summary_of
 from rewind.app.codec.fields import union_members
 from rewind.app.codec.personal import Personal
-from rewind.app.codec.serialization import serialize, why_unstorable
-from rewind.app.codec.tagging import Tagger
-from rewind.app.codec.view import CodecView
 from rewind.errors import InvalidArgument
-from rewind.events import TIMERS_TYPE, Event, NewEvent
+from rewind.events import Event, NewEvent
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
-
-Metadata = Mapping[str, Any] | None
 
 
 class Codec[E]:
@@ -104,42 +90,19 @@ class Codec[E]:
         repair: Mapping[Any, Callable[[Any], E | None]] | None = None,
     ) -> None:
         members = union_members(union)
-        self.accepts_erased = Erased in members
-        self._adopt(
-            define(
-                members,
-                names or {},
-                old or {},
-                tags or {},
-                omit_unset=omit_unset,
-                personal=personal or {},
-                repair=repair,
-            )
+        definition = define(
+            members, names or {}, old or {}, tags or {}, omit_unset=omit_unset, personal=personal or {}, repair=repair
         )
+        self._adopt(definition, accepts_erased=Erased in members)
 
-    def _adopt(self, definition: Definition, *, is_strict: bool = False) -> None:
-        """Build the tables for encoding and decoding. A strict codec fails at the events that `only` has left out."""
-        entries = definition.kept
-        self._definition, self._entries, self._is_strict = definition, entries, is_strict
-        self._personal = definition.personal
-        self._names = {cls: name for cls, name in definition.names.items() if cls in definition.classes}
-        self._tagger = Tagger({name: entries[name].labels or {} for name in self._names.values()})
-        self._decoders = {name: entry.decoder for name, entry in entries.items() if entry.decoder}
-        self._repairs = {
-            name: FunctionDecoder(entry.repair, entry.conversions, "repair")
-            for name, entry in entries.items()
-            if entry.repair
-        }
-        self._logged_repairs: set[str] = set()
-        self.types = tuple(entries)
-        skipped = entries.keys() - self._decoders.keys()
-        self.skipped_types = frozenset({TIMERS_TYPE, *skipped, *(() if is_strict else definition.left_out)})
+    def _adopt(self, definition: Definition, *, accepts_erased: bool) -> None:
+        self._coder = coder = Coder[E](definition, accepts_erased=accepts_erased)
+        self.types, self.skipped_types, self.accepts_erased = coder.types, coder.skipped_types, accepts_erased
 
     @staticmethod
-    def _derive(definition: Definition, *, accepts_erased: bool, is_strict: bool = False) -> Codec[Any]:
+    def _derive(definition: Definition, *, accepts_erased: bool) -> Codec[Any]:
         codec: Codec[Any] = object.__new__(Codec)
-        codec.accepts_erased = accepts_erased
-        codec._adopt(definition, is_strict=is_strict)
+        codec._adopt(definition, accepts_erased=accepts_erased)
         return codec
 
     def __or__[A](self, other: Codec[A]) -> Codec[E | A]:
@@ -150,7 +113,7 @@ class Codec[E]:
         """
         if not isinstance(other, Codec):
             raise InvalidArgument("a codec can be joined only with a codec: give codec | Codec(A | B)")
-        definition = self._definition.join(other._definition)
+        definition = self._coder.definition.join(other._coder.definition)
         return self._derive(definition, accepts_erased=self.accepts_erased or other.accepts_erased)
 
     @overload
@@ -177,18 +140,8 @@ class Codec[E]:
         if not (members := [cls for each in classes for cls in union_members(each)]):
             raise InvalidArgument("`only` needs the classes to keep, as in codec.only(Placed, Paid)")
         kept, accepts_erased = [cls for cls in members if cls not in (Erased, Tombstone)], Erased in members
-        return self._derive(self._definition.narrow(kept, accepts_erased=accepts_erased), accepts_erased=accepts_erased)
-
-    def _strict(self) -> Codec[E]:
-        """Return the codec for commands, which fails at an event that `only` has left out."""
-        if not self._definition.is_narrowed:
-            return self
-        return self._derive(self._definition, accepts_erased=self.accepts_erased, is_strict=True)
-
-    @cached_property
-    def _widened(self) -> Codec[Any]:
-        """The codec that leaves out no class."""
-        return self._derive(self._definition.whole(), accepts_erased=self.accepts_erased)
+        definition = self._coder.definition.narrow(kept, accepts_erased=accepts_erased)
+        return self._derive(definition, accepts_erased=accepts_erased)
 
     def encode(self, value: E, *, id: UUID | None = None, metadata: Metadata = None) -> NewEvent:
         """Return the event for an object.
@@ -204,40 +157,7 @@ class Codec[E]:
         - In a field of type `Any`, an object becomes a dict, and a tuple or set a list. A dict's key, a `Decimal`, a
           `UUID` and a time become text. `bytes` become base64, or UTF-8 in a model.
         """
-        return self._encode(value, id, metadata)[0]
-
-    def _encode(
-        self, value: E, event_id: UUID | None, metadata: Metadata, stream: str = "", version: int = 0
-    ) -> tuple[NewEvent, E]:
-        """Return the event for an object, and the copy that a reader gets. `stream` and `version` are for errors."""
-        name = self._name_of(type(value))
-        omit_unset = self._entries[name].omit_unset
-        try:
-            data = serialize(value, omit_unset=omit_unset)
-        except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError) as error:
-            if succeeds(serialize, value, omit_unset=omit_unset):  # pydantic hides an interrupt in its error.
-                raise
-            raise InvalidArgument(why_unstorable(value)) from error
-        decoder = self._decoders[name]
-        try:
-            copy, problem = (decoder.decode if decoder.needs_check else decoder.decode_unchecked)(data), None
-        except Exception as error:  # noqa: BLE001 - validators may raise anything
-            raise_if_interrupt(error)
-            copy, problem = None, summary_of(error, self._names)
-        if problem is not None or type(copy) is not type(value):
-            advice = "give each field a value of its declared type, let an ID's class accept its stored value, "
-            advice += "and declare no subclass of dict, list or set" + omit_unset * ", and set discriminators"
-            raise UnreadableEvent(
-                stream, version, name, f"cannot be read back ({problem or 'another class'}): {advice}"
-            )
-        if lost := lost_field(value, copy):
-            raise InvalidArgument(
-                f"field {lost} of {type(value).__name__} would be read back with another value or class: JSON keeps no "
-                "infinity, NaN, secret, subclass of the declared class, or field with an alias for one direction only, "
-                "and the classes of a union need a field that tells them apart. If it is of a subclass, convert it to "
-                "the declared class"
-            )
-        return NewEvent(name, data, event_id, metadata, tags=self._tagger.tags_of(name, value, copy)), copy
+        return self._coder.encode_and_read(value, id, metadata)[0]
 
     def decode(self, event: Event) -> E | Erased | Tombstone | None:
         """Return the object in an event, or None for one to skip and for `$timers`. Raises `UndecodableEvent`.
@@ -254,128 +174,11 @@ class Codec[E]:
         `FutureDate`. To find out, the codec encodes each event again, so classes without such code are read faster. It
         cannot see a default that is computed at import, or a validator of your own that asks a database or the clock.
         """
-        name = event.type
-        if (decoder := self._decoders.get(name)) is None:
-            if name in self.skipped_types:
-                return None
-            if event.is_tombstone:
-                return tombstone_of(event, self._personal)
-            reason = "is unknown: add its class to the codec, or list the type in `old`"
-            reason = LEFT_OUT if name in self._definition.left_out else reason
-        elif not (data := event.data) and event.erased:
-            return self._erased(name)
-        else:
-            try:
-                value: E = (decoder.decode if decoder.needs_check else decoder.decode_unchecked)(data)
-            except Exception as error:  # Validators and the functions in `old` may raise anything.
-                # Bad data fails each time, so an error that does not recur was not caused by the data.
-                if is_interrupt(error) or succeeds(decoder.decode_unchecked, data):
-                    raise
-                reason = (
-                    "it begins with a byte order mark" if data.startswith(BOM_UTF8) else summary_of(error, self._names)
-                )
-            else:
-                if type(value) in self._names:
-                    return value
-                return self._select(event, value)
-            return self._repair(event, reason)  # Outside the `except` block, no error has a context that quotes data.
-        raise UndecodableEvent(event.stream, event.version, name, reason)
+        return self._coder.decode(event)
 
     def decode_all(self, event: Event) -> tuple[E | Erased | Tombstone, ...]:
         """Return the objects in an event, in order: several if it is split, and none if it is skipped."""
-        return () if (value := self._decode_split(event)) is None else tuple(parts_in(value))
-
-    def _decode_split(self, event: Event) -> Any:
-        """Return the result of `decode`, or the `Parts` of a split event."""
-        try:
-            return self.decode(event)
-        except SplitEvent as split:
-            return split.parts
-
-    def _erased(self, name: str) -> Erased | None:
-        """Return the object for an erased event, or None if its left-out class is decoded only for a repair."""
-        classes = (entry := self._entries[name]).results()
-        if classes and not self._is_strict and self._names.keys().isdisjoint(entry.possible_results):
-            return None
-        return Erased(name, classes[0].__name__ if len(classes) == 1 else name)
-
-    def _select(self, event: Event, result: Any) -> E | None:
-        """Return the object to give for a result that is not simply one of this codec's classes."""
-        if type(result) is not Parts and type(result) not in self._definition.names:
-            reason = result.reason if type(result) is Unconverted else foreign_result(result)
-            raise UndecodableEvent(event.stream, event.version, event.type, reason)
-        kept: list[E] = [part for part in parts_in(result) if type(part) in self._names]
-        if self._is_strict and len(kept) < len(parts_in(result)):
-            raise UndecodableEvent(event.stream, event.version, event.type, LEFT_OUT)
-        if len(kept) > 1:
-            raise SplitEvent.of(event, result if len(kept) == len(result) else Parts(kept))
-        return kept[0] if kept else None
-
-    def _placed(self, event: Event) -> list[tuple[str, Any]]:
-        """Return the objects in an event, each after its place, which does not depend on what `only` has left out."""
-        source = self._widened if self._definition.is_narrowed and (event.data or not event.erased) else self
-        if event.type in self.skipped_types or (value := source._decode_split(event)) is None:  # noqa: SLF001
-            return []
-        placed = zip(value.places, value, strict=True) if type(value) is Parts else [("", value)]
-        return [each for each in placed if type(each[1]) in self._names or type(each[1]) in (Erased, Tombstone)]
-
-    def _erased_advice(self, name: str) -> str:
-        """Return how to accept the erased events of a stored name, or "" if they are accepted."""
-        if name in self._definition.erasable:
-            return ""
-        return "add Erased to the codec's union" + self.accepts_erased * f", in the joined codec that has {name!r}"
-
-    def _repair(self, event: Event, problem: str) -> E | None:
-        """Return the object for data that does not fit, or raise `UndecodableEvent`."""
-        reason = f"does not fit its class ({problem})"
-        if (decoder := self._repairs.get(event.type)) is None:
-            reason += ": a changed class needs a new stored name, and a bad event a function in `repair`"
-            raise UndecodableEvent(event.stream, event.version, event.type, reason)
-        try:
-            value = decoder.decode(event.data)
-        except Exception as error:  # noqa: BLE001 - it may raise anything
-            raise_if_interrupt(error)
-            reason += f", and its function in `repair` has raised {type(error).__name__}"
-        else:
-            if type(value) is not Unconverted:
-                if event.type not in self._logged_repairs:
-                    self._logged_repairs.add(event.type)
-                    text = "event %d of stream %r is the first of type %r that needs `repair`: it %s"
-                    log.info(text, event.version, event.stream, event.type, reason)
-                return None if value is None else self._select(event, value)
-            reason = value.reason
-        raise UndecodableEvent(event.stream, event.version, event.type, reason)
-
-    def _view(self) -> CodecView:
-        """Return what `forget` needs of this codec, with the classes that `only` has left out."""
-        if self._definition.is_narrowed:
-            return self._widened._view()  # noqa: SLF001
-        return CodecView(
-            types=self.types,
-            encode=self.encode,
-            decode=self._decode_split,
-            fits=self._fits,
-            reader_of=lambda name: self._decoders[name].decode_unchecked,
-            reader_like=lambda event: self._decoder_of(event).decode_unchecked,
-            tags_of=lambda value: self._tagger.tags_of(name, value) if (name := self._names.get(type(value))) else (),
-            personal=self._personal,
-            tagger=self._tagger,
-        )
-
-    def _fits(self, event: Event) -> bool:
-        """Return whether an event that was read has needed no repair."""
-        return event.type not in self._repairs or succeeds(self._decoders[event.type].decode_unchecked, event.data)
-
-    def _without_skipped(self, events: Iterable[Event]) -> list[Event]:
-        """Return those of some events that were read that give an object."""
-        converted = (name for name, decoder in self._decoders.items() if isinstance(decoder, FunctionDecoder))
-        skipped, may_skip = self.skipped_types, {*self._repairs, *converted}
-        known = [event for event in events if event.type not in skipped]
-        return [event for event in known if event.type not in may_skip or self.decode_all(event)]
-
-    def _decoder_of(self, event: Event) -> ClassDecoder | FunctionDecoder:
-        """Return the decoder that has read an event's data: that of its stored name, or that of its repair."""
-        return (self._decoders if self._fits(event) else self._repairs)[event.type]
+        return self._coder.decode_all(event)
 
     def check(self, events: Iterable[Event], *, ignore: Iterable[str] = ()) -> CheckReport:
         """Read stored events, and report those that fail, and the keys that no field reads. It quotes no data.
@@ -396,10 +199,13 @@ class Codec[E]:
           the keys, which may be personal.
         - For a function in `old`, it reports only the top-level keys. Of one object it examines 1,000 keys.
         """
-        checker = Checker(self._definition, self._decode_split, self._fits, self._decoder_of, self._widened.decode_all)
+        coder = self._coder
+        checker = Checker(coder.definition, coder.decode_split, coder.fits, coder.decoder_of, coder.widened.decode_all)
         return checker.check(events, ignore)
 
-    def _name_of(self, cls: type) -> str:
-        if cls not in self._names:
-            raise foreign_class(cls)
-        return self._names[cls]
+
+def coder_of[E](codec: Codec[E]) -> Coder[E]:
+    """Return the coder behind the codec that a class of this package was given, or refuse that argument."""
+    if not isinstance(codec, Codec):
+        raise InvalidArgument("codec is not a Codec: give Codec(A | B)")
+    return codec._coder  # noqa: SLF001 - hidden only from applications

@@ -56,7 +56,7 @@ def define(
     # For `personal`, a name that is read as an older class is one that a function converts.
     readers = {name: conversions.steps.get(how, how) if isinstance(how, type) else how for name, how in hows.items()}
     results = {name: [cls for cls in fields if cls in entry.possible_results] for name, entry in entries.items()}
-    repaired = {name: entries[name].repaired() for name in repairs}
+    repaired = {name: [cls for cls in fields if cls in entries[name].possible_repairs] for name in repairs}
     personal_fields = PersonalFields(personal, readers, results, repaired, tags)
     return Definition(entries, personal_fields, frozenset(fields), frozenset(types if Erased in members else ()))
 

@@ -9,9 +9,10 @@ from datetime import datetime
 from rewind.app.base.deadline import Deadline
 from rewind.app.base.runtimes import Runtime
 from rewind.app.base.simulated_time import as_stored
-from rewind.app.commands.folding import Loader, Outcome
+from rewind.app.commands.folding import Loader
 from rewind.app.commands.model import Model
-from rewind.arguments import VERSION_MAX, check_stream, check_until
+from rewind.app.commands.outcomes import Outcome
+from rewind.arguments import VERSION_MAX, check_until
 from rewind.errors import EventsDeleted, InvalidArgument
 from rewind.events import Event, marks_imported_gap
 from rewind_cluster.names import shown
@@ -43,15 +44,15 @@ class _Search:
 async def load_past[S, E](
     runtime: Runtime,
     model: Model[S, E],
+    deadline: Deadline,
     stream: str,
     version: int | None,
     until: datetime | int | None,
-    timeout_s: float,
 ) -> Outcome[S, E]:
     """Return a stream's state after the event with `version`, or after the last one that was appended by `until`."""
-    stream, search, deadline = check_stream(stream), _Search(runtime, version, until), Deadline(timeout_s)
-    reader = runtime.store.read(stream, after=None, reverse=True, timeout=timeout_s)
-    await runtime.consume(reader, search.take)
+    search = _Search(runtime, version, until)
+    reader = runtime.store.read(stream, after=None, reverse=True, timeout=deadline.timeout_s)
+    await runtime.consume(reader, lambda event: search.take(event) or (deadline.is_strict and not deadline.left_s()))
     if version is not None and version > search.newest_version:
         raise InvalidArgument(
             f"stream {stream!r} is at version {search.newest_version}, so it has no state as of version {version}: "
@@ -64,7 +65,7 @@ async def load_past[S, E](
         if search.oldest_version > 1:
             raise _lost(stream, search.oldest_version)
         return Outcome((), model.initial(), 0, reader.token)
-    entry = await Loader(runtime, model, deadline, room=0).load(stream, None, search.found.version + 1)
+    entry = await Loader(runtime, model, deadline).load_whole(stream, search.found.version + 1)
     if entry.position != search.found.position:  # It was deleted between the two reads.
         raise _lost(stream, None)
     return Outcome((), entry.state(), entry.version, entry.token)

@@ -24,8 +24,10 @@ class CatchingUp:
     is that member. It then need not wait until its acknowledgements have reached the cluster, because leaving does.
     """
 
-    def __init__(self, member: Member, settle_next: Callable[[float], Awaitable[Event | None]], *, is_own: bool) -> None:
-        self._member, self._runtime = member, member.action.runtime
+    def __init__(
+        self, member: Member, settle_next: Callable[[float], Awaitable[Event | None]], *, is_own: bool
+    ) -> None:
+        self._member, self._runtime = member, member.runtime
         self._settle_next, self._is_own = settle_next, is_own
         self._settled = Counter[str]()  # by stream, the last position that the caller itself has settled
 

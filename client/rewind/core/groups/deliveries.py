@@ -242,7 +242,7 @@ class Deliveries:
                 self._wake_core_if_due(claim)
             if claim.is_ours(now_us):
                 return True
-            if self.is_kept(claim, now_us) is None:
+            if self.is_kept(claim, now_us) is None and not self.is_pooled:  # A pool does not look at the result.
                 self._wait_until(lambda: self.is_kept(claim, now_us) is not None)
             return self.is_kept(claim, now_us) is not False
 

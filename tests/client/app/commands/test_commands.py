@@ -5,7 +5,6 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime
-from types import SimpleNamespace
 from unittest.mock import Mock
 from uuid import UUID
 
@@ -22,6 +21,7 @@ from app_examples.domain import (
     count,
     evolve,
     refuse,
+    stop_cache_clock,
 )
 from waiting import until
 
@@ -36,7 +36,7 @@ from rewind.app import (
     Timers,
     UndecodableEvent,
 )
-from rewind.app.commands import cache, folding, stream_commands
+from rewind.app.commands import cache
 from rewind_node.core import retention
 
 PAIR = ["{k}a", "{k}b"]
@@ -46,10 +46,7 @@ TIMER = Timer("t", datetime(2999, 1, 1, tzinfo=UTC))
 @pytest.fixture(autouse=True)
 def clock(monkeypatch):
     """Stop the cache's clock, so that its entries stay trusted on a slow machine."""
-    clock = SimpleNamespace(now_s=0)
-    for module in (cache, folding, stream_commands):
-        monkeypatch.setattr(module, "now_s", lambda: clock.now_s)
-    return clock
+    return stop_cache_clock(monkeypatch)
 
 
 @pytest.fixture

@@ -131,7 +131,7 @@ def test_several_streams_are_confirmed(store, stream):
 
 
 def test_erased_data_does_not_return_to_a_cache_that_knows_its_tombstone(store, stream, monkeypatch):
-    monkeypatch.setattr("rewind.app.commands.cache.LEASE_S", 0)
+    monkeypatch.setattr("rewind.app.commands.entries.LEASE_S", 0)
     commands = commands_on(store)
     store.erase(stream, [1], rewind.ANY)
 

@@ -181,7 +181,7 @@ def draw_event(random, name):
 def test_the_search_yields_every_event_that_names_a_person(seed):
     random, named_count = Random(seed), 0
     for _ in range(60):
-        codec = draw_codec(random)._view()
+        codec = draw_codec(random)._coder.widened
         ownership = Ownership(codec, {f"customer:{random.choice([7, 7, 'é7', UUID(int=7)])}"})
         candidates = Candidates(codec, ownership)
         for name in sorted(ownership.types) * 10:

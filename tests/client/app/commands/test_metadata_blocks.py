@@ -103,7 +103,11 @@ def test_a_repeating_timer_passes_on_only_the_commands_own_metadata(store, cache
 
     settle(Timers(commands if cache_bytes else options(), {"t": monthly}, prefix="s"), now=commands.now() + 3 * MONTH)
 
-    assert stored(store, "s", "Rang") == [{"correlation_id": "c", "tenant": "t"}, {"tenant": "t"}, {"tenant": "t"}]
+    assert stored(store, "s", "Rang") == [
+        {"causation_id": "s:1", "correlation_id": "c", "tenant": "t"},
+        {"causation_id": "s:2", "tenant": "t"},
+        {"causation_id": "s:4", "tenant": "t"},
+    ]
 
 
 def test_a_timer_keeps_its_metadata_when_another_request_keeps_it_for_a_truncation(store):
@@ -114,7 +118,7 @@ def test_a_timer_keeps_its_metadata_when_another_request_keeps_it_for_a_truncati
 
     settle(Timers(commands_on(store, partial=True), {"t": ring}, prefix="s"), now=commands.now() + MONTH)
 
-    assert stored(store, "s", "Rang") == [{"correlation_id": "first"}]
+    assert stored(store, "s", "Rang") == [{"causation_id": "s:1", "correlation_id": "first"}]
 
 
 def test_a_block_that_ends_in_another_context_names_the_way_out():

@@ -89,7 +89,7 @@ def test_only_the_events_up_to_the_point_must_be_readable(store):
 def test_a_deletion_during_the_call_gives_no_initial_state(store, monkeypatch):
     append(store, "s", 1, 2)
     loader = history.Loader
-    monkeypatch.setattr(history, "Loader", lambda *given, room: (store.delete_stream("s"), loader(*given, room))[1])
+    monkeypatch.setattr(history, "Loader", lambda *given: (store.delete_stream("s"), loader(*given))[1])
 
     with pytest.raises(EventsDeleted):
         commands_on(store).load("s", version=1)

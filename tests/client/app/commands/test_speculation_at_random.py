@@ -5,14 +5,14 @@ from app_examples.domain import append
 from app_examples.twins import DIFFERENT, STREAMS, plant_era_that_ignores_expiry, twins_on
 from waiting import until
 
-from rewind.app.commands import stream_commands
+from rewind.app.commands import speculation
 from rewind_node.core import retention
 
 
 def check(memory, monkeypatch, seed):
     monkeypatch.setattr(retention, "STEP_US", 200_000)
     if seed % 2:
-        monkeypatch.setattr(stream_commands, "RIGHT_GUESSES_MIN", 0)
+        monkeypatch.setattr(speculation, "RIGHT_GUESSES_MIN", 0)
     with twins_on(memory.url, monkeypatch, seed) as twins:
         twins.run(120)
         with twins.replacing_events():

@@ -129,7 +129,7 @@ def test_the_provenance_of_a_timers_event_never_changes_and_is_not_among_its_met
     keys_of(store)
 
     [rang], [billed] = store.read_all(types=["Rang"]), store.read("bill")
-    assert (rang.metadata, billed.metadata) == ({}, {"causation_id": "plan:3"})
+    assert (rang.metadata, billed.metadata) == ({"causation_id": "plan:1"}, {"causation_id": "plan:3"})
     assert (provenance.provenance_of(rang), provenance.provenance_of(billed)) == (
         "66aef7ef71de59004e67e068",
         "b2ff93bc2bd3ffefd2a832c2",

@@ -12,6 +12,7 @@ import rewind
 from rewind import InvalidArgument
 from rewind.app import AsyncCommands, AsyncTimers, Timer, Timers
 from rewind.app.base.runtimes import Blocking
+from rewind.app.commands import relisting
 from rewind.app.timers import timer_renewal
 from rewind.calls import deleting, pending_timers
 from rewind_node.core import retention
@@ -93,14 +94,14 @@ def test_a_running_asyncio_worker_renews_a_timer_beyond_max_age(store, url, put,
 
 
 def test_a_timer_that_is_cancelled_during_its_renewal_stays_cancelled(store, put, retain, monkeypatch):
-    def cancel_first(timers, encode=timer_renewal.encode_timers):
+    def cancel_first(timers, encode=relisting.encode_timers):
         put("{k}s", Timer.cancel("t"))
         return encode(timers)
 
     retain(max_events=100)
     put("{k}s", Timer("t", AT))
     append(store, "{k}other", *range(60))
-    monkeypatch.setattr(timer_renewal, "encode_timers", cancel_first)
+    monkeypatch.setattr(relisting, "encode_timers", cancel_first)
 
     look(store)
 

@@ -1,16 +1,17 @@
 """The spelling of a person's tag. A misspelt one would find nobody, which is also the result for a forgotten person."""
 
 from collections.abc import Set as AbstractSet
+from typing import Any
 
 from rewind.app.base.interrupts import succeeds
+from rewind.app.codec.coder import Coder
 from rewind.app.codec.fields import is_model
 from rewind.app.codec.id_types import ids_in, is_id_type, parse_id, plain_id
-from rewind.app.codec.view import CodecView
 from rewind.errors import InvalidArgument
 from rewind_cluster.names import CONTROL_CHARACTER, shown
 
 
-def check_spelling(codec: CodecView, person: str, persons: AbstractSet[str]) -> None:
+def check_spelling(codec: Coder[Any], person: str, persons: AbstractSet[str]) -> None:
     """Refuse one of the `persons` if no owner of the declared types has its tag."""
     spellings: set[str] = set()
     is_any_text_possible = codec.personal.has_undeclared_ids

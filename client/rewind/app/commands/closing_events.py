@@ -1,0 +1,72 @@
+"""Closing events: with `begins_at`, a fold leaves out what came before an event that holds the whole state.
+
+The state is all that such an event replaces. So the fold begins at a `$timers` event before it, and far enough back for
+the IDs by which its command recognizes a repetition.
+"""
+
+import math
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+from rewind.app.base.deadline import Deadline
+from rewind.app.base.timer_events import SOURCES_KEY, timers_in
+from rewind.app.commands.model import Model
+from rewind.events import TIMERS_TYPE, Event
+from rewind_cluster.clock import COUNTER_BITS
+from rewind_cluster.util.formatting import MICROSECOND
+
+CAUSE_MARGIN = timedelta(minutes=1)  # A reaction is stamped after its cause, so this only guards against a wrong clock.
+
+
+def _span(duration: timedelta) -> int:
+    return duration // MICROSECOND << COUNTER_BITS
+
+
+class NeededIds(NamedTuple):
+    """The command IDs from the timestamp `first` on, and those of the `span` before a stream's newest event."""
+
+    first: float = math.inf
+    span: float = -math.inf
+
+    def since(self, newest: int) -> float:
+        """Return the timestamp from which on all IDs are needed."""
+        return min(self.first, newest - self.span)
+
+
+def needed_ids(model: Model[Any, Any], cause: Event | None, *, has_id: bool) -> NeededIds:
+    """Return the IDs that a command needs. A reaction's first execution is no older than its cause."""
+    if cause:
+        return NeededIds(first=cause.timestamp - _span(CAUSE_MARGIN))
+    return NeededIds(span=_span(model.id_lifetime)) if has_id else NeededIds()
+
+
+class Beginning:
+    """Takes a stream's events from the newest down, until it has `found` the `$timers` event to begin a fold at.
+
+    It gives up at the deadline, because unlike a fold it leaves nothing that a retry could continue.
+    """
+
+    def __init__(self, model: Model[Any, Any], needed: NeededIds, deadline: Deadline) -> None:
+        self.found: Event | None = None
+        self.version = 0
+        self._model, self._needed, self._deadline = model, needed, deadline
+        self._ids_since: float | None = None
+        self._is_closed = False
+
+    def take(self, event: Event) -> bool:
+        """Look at the next event, and return whether to stop."""
+        self.version = event.version
+        if self._ids_since is None:
+            self._ids_since = self._needed.since(event.timestamp)
+        if event.timestamp <= self._ids_since:
+            if not self._is_closed:
+                self._is_closed = event.type in self._model.closing_types and self._model.is_closing(event)
+            # A list that does not repeat its timers' sources needs the earlier lists.
+            elif (
+                event.type == TIMERS_TYPE
+                and event.version > 1
+                and (SOURCES_KEY in event.metadata or not timers_in(event))
+            ):
+                self.found = event
+                return True
+        return not event.version % 1024 and self._deadline.has_passed

@@ -1,0 +1,112 @@
+"""With `begins_at`, a fold begins at a closing event, and gives what a whole fold would."""
+
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from app_examples.domain import CODEC, Added, add, append, refuse
+
+from rewind import EventsDeleted, InvalidArgument
+from rewind.app import Codec, Commands, Reactor, Timer, Timers
+from rewind.app.commands import closing_events, entries
+
+AT = datetime(2999, 1, 1, tzinfo=UTC)
+
+
+@dataclass
+class Carried:
+    total: int
+
+
+def close(total):
+    return [Added(0), Carried(total)]
+
+
+@pytest.fixture
+def folded():
+    return []
+
+
+@pytest.fixture
+def make(store, folded):
+    def evolve(total, event):
+        folded.append(event)
+        return total + (event.total if isinstance(event, Carried) else event.n)
+
+    def make(lifetime=timedelta(0)):
+        folded.clear()
+        return Commands(store, Codec(Added | Carried), int, evolve, begins_at=Carried, id_lifetime=lifetime)
+
+    return make
+
+
+def test_a_fold_begins_at_the_last_closing_event_also_for_a_past_state(make, folded, monkeypatch):
+    writer = make()
+    outcomes = [writer.execute("s", each) for each in (add(1, 2), close, add(3), close, add(4))]
+
+    for outcome in outcomes:
+        assert make().load("s", version=outcome.version).state == outcome.state
+    reader = make()
+    monkeypatch.setattr(entries, "LEASE_S", 0)
+    assert reader.load("s").state == reader.load("s").state == 10
+    assert folded == [Carried(6), Added(4)]
+
+
+def test_an_id_is_known_for_its_lifetime(make):
+    first = make().execute("s", add(1), id="a")
+    closing = make().execute("s", close, id="b")
+    make().execute("s", add(2))
+
+    assert make(timedelta(hours=1)).execute("s", refuse, id="a") == first
+    assert make().execute("s", refuse, id="b") == closing
+    assert make().execute("s", add(1), id="a").state == 4
+
+
+def test_a_timer_outlasts_a_closing_event_with_its_metadata(make, store, tmp_path):
+    make().execute("s", lambda _: [Added(1), Timer("t", AT)], metadata={"correlation_id": "a"})
+    make().execute("s", close, metadata={"correlation_id": "b"})
+
+    Timers(make(), {"t": lambda *_: [Added(5)]}, tmp_path / "index", prefix="").fire_due(AT)
+
+    assert (make().load("s").state, next(store.read("s", reverse=True)).metadata["correlation_id"]) == (6, "a")
+
+
+def test_a_closing_event_without_its_timers_loses_none(make, store, tmp_path):
+    make().execute("s", lambda _: [Added(1), Timer("t", AT)])
+    store.append("s", Codec(Carried).encode(Carried(1)))
+
+    Timers(make(), {"t": lambda *_: [Added(5)]}, tmp_path / "index", prefix="").fire_due(AT)
+
+    assert make().load("s").state == 6
+
+
+def test_a_reaction_before_a_closing_event_is_not_repeated(make, store, monkeypatch):
+    monkeypatch.setattr(closing_events, "CAUSE_MARGIN", timedelta(seconds=1))
+    append(store, "source", 7)
+
+    for _ in range(2):
+        commands = make()
+        commands.load("s")
+        Reactor(commands, "r", CODEC, lambda value, _: {"s": add(value.n)}, prefix="source", after=None).catch_up()
+        store.delete_group("r")
+        assert make().execute("s", close).state == 7
+
+
+def test_what_is_gone_before_a_closing_event_does_not_matter_but_that_event_does(make, store):
+    make().execute("s", add(1, 2, 3))
+    closing, warm = make().execute("s", close), make()
+    warm.load("s")
+    store.erase("s", [3])
+    store.truncate_stream("s", 2)
+
+    assert warm.load("s").state == make().load("s").state == make(timedelta(days=1)).load("s").state == 6
+    store.erase("s", [closing.version])
+    for commands in warm, make():
+        with pytest.raises(EventsDeleted):
+            commands.load("s")
+
+
+@pytest.mark.parametrize("options", [{"begins_at": Carried}, {"id_lifetime": 3600}])
+def test_wrong_options_are_refused(store, options):
+    with pytest.raises(InvalidArgument):
+        Commands(store, CODEC, int, max, **options)

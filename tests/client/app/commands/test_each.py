@@ -1,0 +1,198 @@
+"""`execute_each`, which equals a loop of `execute`, except that commands on different streams overlap."""
+
+import asyncio
+import pickle
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from app_examples.domain import CODEC, Added, RefusedError, append, commands_on, evolve
+
+from rewind import InvalidArgument, OutcomeUnknown, StorageFull, connect_async
+from rewind.app import AsyncCommands, BulkFailed
+from rewind.app.commands import bulk_jobs, shared_appends, stream_commands
+
+COMMANDS = [(f"s{number % 5}", number, f"id-{number}") for number in range(23)]
+
+
+@pytest.fixture(autouse=True)
+def _small_groups(monkeypatch):
+    monkeypatch.setattr(bulk_jobs, "GROUP_COMMANDS_MAX", 8)
+    monkeypatch.setattr(bulk_jobs, "FIRST_GROUP_COMMANDS", 8)
+    monkeypatch.setattr(bulk_jobs, "GROUP_S", 60)
+
+
+def adding(_, number):
+    return [Added(number)]
+
+
+def counting(state, _):
+    return [Added(len(state))]
+
+
+def numbers(store, stream):
+    return [CODEC.decode(event).n for event in store.read(stream)]
+
+
+def stored(store):
+    return sorted(CODEC.decode(event).n for event in store.read_all())
+
+
+def written(failure):
+    return [number for number, outcome in enumerate(failure.outcomes) if outcome]
+
+
+def comparable(outcomes):
+    return [(each.events, each.state, each.version) for each in outcomes]
+
+
+@pytest.mark.parametrize("speculative", [False, True])
+def test_it_answers_and_stores_as_a_loop_does(store, speculative):
+    commands = commands_on(store, speculative=speculative)
+    for stream in "s1", "loop-s1":
+        append(store, stream, 100)
+
+    outcomes = commands.execute_each(adding, iter(COMMANDS))
+
+    looped = [commands.execute(f"loop-{stream}", lambda _, n=n: [Added(n)]) for stream, n, _ in COMMANDS]
+    assert comparable(outcomes) == comparable(looped)
+    assert numbers(store, "s1") == [100, 1, 6, 11, 16, 21]
+
+
+def test_it_decides_in_the_calling_thread_and_reads_all_streams_first(store, monkeypatch):
+    steps, read = [], store.read
+    monkeypatch.setattr(store, "read", lambda *given, **options: steps.append("read") or read(*given, **options))
+
+    commands_on(store).execute_each(lambda *_: steps.append(threading.current_thread()) or [Added(1)], COMMANDS[:5])
+
+    assert steps == ["read"] * 5 + [threading.current_thread()] * 5
+
+
+def test_a_refusal_ends_the_call_and_a_repetition_completes_it(store):
+    def refusing(_, number):
+        if number in (10, 12):
+            raise RefusedError(number)
+        return [Added(number)]
+
+    with pytest.raises(BulkFailed, match=r"13 commands have succeeded, 0 more .* index 10: RefusedError") as raised:
+        commands_on(store).execute_each(refusing, COMMANDS)
+    failure = raised.value
+    assert (list(failure.errors), failure.__cause__.args, written(failure)) == ([10, 12], (10,), stored(store))
+    assert (numbers(store, "s0"), numbers(store, "s4")) == ([0, 5], [4, 9, 14])
+    assert pickle.loads(pickle.dumps(failure)).outcomes == failure.outcomes  # noqa: S301 - our own bytes
+
+    outcomes = commands_on(store).execute_each(adding, COMMANDS)
+
+    assert [number for number, each in enumerate(outcomes) if each.is_repeated] == [*range(10), 11, 13, 14]
+    assert numbers(store, "s0") == [0, 5, 10, 15, 20]
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_each_command_in_doubt_is_named_and_a_repetition_completes_the_job(memory, store, is_written):
+    commands = commands_on(store)
+    with memory.outcome_unknown(written=is_written), pytest.raises(BulkFailed, match="same id") as raised:
+        commands.execute_each(adding, COMMANDS, timeout=0.2)
+
+    in_doubt = [number for number, error in raised.value.errors.items() if isinstance(error, OutcomeUnknown)]
+    assert (written(raised.value), set(in_doubt) >= set(stored(store))) == ([], True)
+    commands.execute_each(adding, COMMANDS)
+    assert stored(store) == list(range(23))
+
+
+def test_commands_that_a_full_disk_refuses_are_known_to_be_unwritten(memory, store):
+    with memory.storage_full(), pytest.raises(BulkFailed, match="0 commands have succeeded, 0 more") as raised:
+        commands_on(store).execute_each(adding, COMMANDS, timeout=0.2)
+
+    assert ({*map(type, raised.value.errors.values())}, stored(store)) == ({StorageFull}, [])
+
+
+def failing_source():
+    yield from COMMANDS[:10]
+    raise OSError("the file has ended")
+
+
+@pytest.mark.parametrize(
+    ("commands", "error"),
+    [
+        (failing_source, OSError),
+        *[(lambda bad=bad: [*COMMANDS[:10], bad], InvalidArgument) for bad in (("s", 2, None), "s")],
+    ],
+    ids=["source", "no ID", "no tuple"],
+)
+def test_a_bad_command_ends_the_job_after_all_earlier_ones(store, commands, error):
+    with pytest.raises(BulkFailed) as raised:
+        commands_on(store).execute_each(adding, commands())
+
+    assert (type(raised.value.errors[10]), written(raised.value), stored(store)) == (error, *[list(range(10))] * 2)
+
+
+def test_the_commands_of_one_stream_share_appends_and_decide_once(store, monkeypatch):
+    for module in shared_appends, stream_commands:
+        monkeypatch.setattr(module, "OPEN_S", 60)
+    job = [("s", iter([number]), f"id-{number}") for number in range(16)]
+
+    outcomes = commands_on(store).execute_each(lambda _, items: [Added(next(items))], job)
+
+    assert [each.state for each in outcomes] == [[*map(Added, range(count + 1))] for count in range(16)]
+    assert len({event.timestamp - event.position for event in store.read("s")}) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_asyncio", [False, True])
+def test_slow_decisions_do_not_use_up_the_timeout_of_the_others(url, store, has_asyncio):
+    def slow(_, number):
+        time.sleep(0.5)
+        return [Added(number)]
+
+    async def run():
+        async with connect_async(url) as own:
+            await AsyncCommands(own, CODEC, list, evolve).execute_each(slow, job, timeout=2)
+
+    job = [(f"s{number % 7}", number, f"id-{number}") for number in range(8)]
+    asyncio.run(run()) if has_asyncio else commands_on(store).execute_each(slow, job, timeout=2)
+
+    assert stored(store) == list(range(8))
+
+
+def test_a_decision_may_load_another_stream_of_the_job(store):
+    commands = commands_on(store)
+
+    outcomes = commands.execute_each(lambda _, n: [Added(commands.load("s4").version + n)], COMMANDS[:5], timeout=60)
+
+    assert [each.version for each in outcomes] == [1] * 5
+
+
+def test_an_interrupt_frees_the_streams(store):
+    def interrupted(_, number):
+        if number == 3:
+            raise KeyboardInterrupt
+        return [Added(number)]
+
+    commands = commands_on(store)
+    with pytest.raises(KeyboardInterrupt):
+        commands.execute_each(interrupted, COMMANDS)
+
+    assert len(commands.execute_each(adding, COMMANDS)) == len(COMMANDS)
+    assert numbers(store, "s0") == [0, 5, 10, 15, 20]
+
+
+@pytest.mark.parametrize("shares_the_cache", [False, True])
+def test_rival_jobs_decide_on_current_states(store, shares_the_cache):
+    first = commands_on(store)
+    rivals = first, first if shares_the_cache else commands_on(store)
+    jobs = COMMANDS, [(stream, number, f"other-{number}") for stream, number, _ in reversed(COMMANDS)]
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda commands, job: commands.execute_each(counting, job), rivals, jobs))
+
+    assert numbers(store, "s0") == list(range(10))
+
+
+def test_it_works_with_asyncio(url, store):
+    async def run():
+        async with connect_async(url) as own:
+            return await AsyncCommands(own, CODEC, list, evolve).execute_each(adding, COMMANDS)
+
+    assert comparable(asyncio.run(run())) == comparable(commands_on(store).execute_each(adding, COMMANDS))
+    assert numbers(store, "s0") == [0, 5, 10, 15, 20]

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from rewind.app.base.command_ids import key_of
 from rewind.app.base.deadline import Deadline
 from rewind.app.base.interrupts import raise_if_interrupt
 from rewind.app.base.logs import describe
@@ -19,7 +20,6 @@ from rewind.app.base.overlapping import overlapping
 from rewind.app.base.runtimes import now_s
 from rewind.app.codec import Metadata
 from rewind.app.commands.cache import Borrowed
-from rewind.app.commands.command_ids import key_of
 from rewind.app.commands.executor import Executor
 from rewind.app.commands.outcomes import Outcome
 from rewind.app.commands.requests import Request, add_advice, on_state

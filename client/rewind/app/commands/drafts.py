@@ -6,6 +6,7 @@ from datetime import datetime
 from typing import Any
 from uuid import UUID, uuid4
 
+from rewind.app.base.command_ids import event_ids, key_of
 from rewind.app.base.provenance import Provenances, derive, provenance_in
 from rewind.app.base.runtimes import Runtime
 from rewind.app.base.simulated_time import present
@@ -20,7 +21,6 @@ from rewind.app.base.timer_events import (
     timers_to_write,
 )
 from rewind.app.codec import Metadata
-from rewind.app.commands.command_ids import event_ids, key_of
 from rewind.app.commands.entries import Draft, Folded
 from rewind.app.commands.model import Model
 from rewind.app.commands.repeated_decisions import Decision

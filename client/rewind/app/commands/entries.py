@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, NamedTuple
 
+from rewind.app.base.command_ids import CommandIndex
 from rewind.app.base.interrupts import raise_if_interrupt
 from rewind.app.base.runtimes import now_s
 from rewind.app.base.timer_events import TimerSource
-from rewind.app.commands.command_ids import CommandIndex
 from rewind.events import AppendResult, NewEvent, RepeatedResult
 
 ENTRY_BYTES = 1000  # the memory of an entry without its state

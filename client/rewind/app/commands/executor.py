@@ -8,13 +8,13 @@ from os import getpid
 from threading import get_ident
 from typing import Any
 
+from rewind.app.base.command_ids import CommandId, key_of
 from rewind.app.base.deadline import Deadline
 from rewind.app.base.runtimes import Blocking, Runtime, now_s
 from rewind.app.codec import Metadata
 from rewind.app.commands.busy_streams import BusyStreams
 from rewind.app.commands.cache import Borrowed, Cache, StreamLock, wait_for_stream_s
 from rewind.app.commands.closing_events import needed_ids
-from rewind.app.commands.command_ids import CommandId, key_of
 from rewind.app.commands.folding import Loader
 from rewind.app.commands.history import load_past
 from rewind.app.commands.model import Model

@@ -331,7 +331,7 @@ def test_a_query_must_name_the_old_types_of_its_classes(store, how, others):
     with pytest.raises(InvalidArgument, match="'Added' but not 'Old'"):
         state_of("Added")
     assert state_of("Added", "Old") == [Added(1)]
-    assert len(state_of("Rang", *others)) == len(others)
+    assert state_of("Rang", *others) == []
 
 
 @pytest.mark.slow

@@ -1,24 +1,18 @@
 """`forget` and `check` on generated classes of all three libraries, with aliases, nesting, ID types and old types."""
 
 import json
-from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import field, make_dataclass
-from itertools import count
 from random import Random
-from types import new_class
-from typing import Annotated, Generic, NewType, TypeAliasType, TypeVar
 from uuid import UUID
 
 import msgspec
-import pydantic
 import pytest
+from app_examples.drawn_records import KINDS, NUMBERS, WRAPPERS, record
 from app_examples.id_types import Key, Name, Number
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from long_runs import scaled
 from pydantic.alias_generators import to_camel, to_pascal
-from typing_extensions import TypedDict
 
 from rewind import Event, InvalidArgument, NewEvent
 from rewind.app import Codec, Commands, UndecodableEvent
@@ -27,18 +21,6 @@ from rewind.app.commands.forgetting.search import Candidates
 from rewind_cluster.deletion.erasure import ERASED_ID, ERASED_METADATA
 from rewind_cluster.tags import EMPTY_MAP, join_tags
 
-T = TypeVar("T")
-NUMBERS = count()
-WRAPPERS = {  # the annotation around a record, the value around its object, and the further step of the path
-    "plain": (lambda cls: cls, lambda value: value, ""),
-    "list": (lambda cls: list[cls], lambda value: [value, value], ""),
-    "sequence": (lambda cls: Sequence[cls], lambda value: [value], ""),
-    "tuple": (lambda cls: tuple[cls, ...], lambda value: (value,), ""),
-    "dictionary": (lambda cls: dict[str, cls], lambda value: {"home": value}, "home."),
-    "new type": (lambda cls: NewType("Named", cls), lambda value: value, ""),
-    "annotated": (lambda cls: Annotated[cls, "note"], lambda value: value, ""),
-    "alias": (lambda cls: TypeAliasType(f"Alias{next(NUMBERS)}", cls), lambda value: value, ""),
-}
 OWNERS = {  # Each type of an owner makes the plain value for a number.
     int: int,
     Number: int,
@@ -46,33 +28,6 @@ OWNERS = {  # Each type of an owner makes the plain value for a number.
     Key: lambda number: str(UUID(int=number)),
 }
 SECRETS = [(str, "PRIVATE"), (int, 4711), (list[str], ["PRIVATE"]), (Name, Name("PRIVATE")), (Number, Number(4711))]
-KINDS = {  # The first three of each can be an event.
-    "msgspec": ("struct", "dataclass", "pydantic dataclass", "typed dict", "generic struct"),
-    "pydantic": ("model", "aliased model", "model", "dataclass", "pydantic dataclass", "typed dict", "generic model"),
-}
-
-
-def record(kind, rename, name, annotation, plain):
-    """Return a class with one optional field, and with some `plain` ones."""
-    title = f"Record{next(NUMBERS)}"
-    config = pydantic.ConfigDict(alias_generator=rename, populate_by_name=True)
-    optional = (T if "generic" in kind else annotation) | None
-    if kind == "typed dict":
-        return TypedDict(title, {**plain, name: optional}, total=False)
-    if "struct" in kind:
-        content = {"__annotations__": {**plain, name: optional}, name: None, "__module__": __name__}
-        bases = (msgspec.Struct, *[Generic[T]] * ("generic" in kind))
-        cls = new_class(title, bases, {"rename": rename}, lambda space: space.update(content))
-    elif "dataclass" in kind:
-        cls = make_dataclass(title, [*plain.items(), (name, optional, field(default=None))])
-        cls = pydantic.dataclasses.dataclass(cls, config=config) if "pydantic" in kind else cls
-    else:
-        alias = {"serialization_alias": "x-1", "validation_alias": pydantic.AliasChoices("x-1", "former")}
-        default = pydantic.Field(None, **alias) if "aliased" in kind else None
-        content = {"__annotations__": {**plain, name: optional}, name: default, "model_config": config}
-        bases = (pydantic.BaseModel, *[Generic[T]] * ("generic" in kind))
-        cls = new_class(title, bases, exec_body=lambda space: space.update(content, __module__=__name__))
-    return cls[annotation] if "generic" in kind else cls
 
 
 @st.composite

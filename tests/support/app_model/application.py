@@ -51,7 +51,7 @@ class Application:
         _, store, commands, _ = self.main
         reader, after = run.codecs.reader, rewind.NOW if options.begins_late else None
         perform = self._perform_async if options.has_asyncio else self._perform
-        settings = {"batch": random.choice([1, 1000]), "ordered": random.choice([False, True])}
+        settings = {"batch": random.choice([2, 1000, 1000]), "ordered": random.choice([False, True])}
         self.view = kind("Projection")(store, self.context, reader, self.database, self._show, **settings)
         self.timers = kind("Timers")(commands, self._timer_handlers(), run.folder / "timers.db", prefix="")
         effects = kind("Effects")(store, "bill", reader, perform, prefix=SOURCE_PREFIX, after=after)

@@ -15,10 +15,10 @@ def expect(invariant, found, wanted):
 
 
 def stored_events(tenant):
-    """Return the events of the model's streams, by stream."""
-    found, store = defaultdict(list), tenant.application.other.store
-    for name in tenant.model.streams:
-        found[name] = list(store.read(name, after=None))
+    """Return the events of each stream."""
+    found = defaultdict(list)
+    for event in tenant.application.other.store.read_all(ordered=False):
+        found[event.stream].append(event)
     return found
 
 
@@ -27,6 +27,7 @@ def arrivals(stored):
     return {
         name: [each.metadata.get("causation_id", "").rpartition(":")[0] for each in events if each.type[0] != "$"]
         for name, events in stored.items()
+        if not name.startswith("{a}")
     }
 
 

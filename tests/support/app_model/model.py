@@ -59,6 +59,7 @@ class Stream:
     records: list[Record] = field(default_factory=list)
     commands: dict[object, Command] = field(default_factory=dict)
     timers: dict[str, Pending] = field(default_factory=dict)
+    timer_correlations: set[str] = field(default_factory=set)
     changes: int = 0  # the events and deletions so far, any of which fails an expected version
     had_timers: bool = False
     is_cut: bool = False
@@ -146,6 +147,12 @@ class Model:
         if key and (records or has_timers_event):
             stream.commands[key] = Command(records, has_timers_event, self.order)
 
+    def replace_timers(self, stream, change, correlation):
+        """Follow a `$timers` event that has one timer, and stores its correlation even if that is personal."""
+        others = [TimerChange(name, None) for name in stream.timers]
+        self.write(stream, [*others, change], Origin(correlation))
+        stream.timer_correlations.add(correlation)
+
     def add(self, stream, stored_type, parts, origin):
         self.order, stream.changes = self.order + 1, stream.changes + 1
         stream.records.append(record := Record(stream, stored_type, parts, self.order, origin))
@@ -192,7 +199,7 @@ class Model:
         for name, queues in waiting.items():
             target = self.streams[name]
             while any(queues.values()):
-                stored = arrivals[name][len(target.records) :][:1]
+                stored = arrivals.get(name, [])[len(target.records) :][:1]
                 record, part = next(queue for each in (*stored, *queues) if (queue := queues.get(each))).pop(0)
                 state = self.state(target)
                 decision = domain.bill(part, state) if name == BILLS else domain.ship(self.options, part, state)
@@ -222,6 +229,8 @@ class Model:
         """Erase what the manual promises, which leaves out an event that nothing connects with the person."""
         erased, kept = set(), set()
         for stream in self.streams.values():
+            if self.options.has_personal_metadata and person in stream.customers():
+                erased |= stream.timer_correlations
             for record in stream.records:
                 named = stream.customers() | (record.origin.cause.stream.customers() if record.origin.cause else set())
                 values = {getattr(part, each) for part in record.parts for each in OWNERS}

@@ -1,16 +1,17 @@
 """The steps besides commands: old events, loads, deletions, workers, time and failures."""
 
+import json
 from datetime import timedelta
 
 import rewind
 from app_model.application import HandlerFailedError
 from app_model.checks import expect
-from app_model.domain import SOURCES, START
+from app_model.domain import SOURCES, START, TimerChange
 from app_model.model import LostBeginningError, Origin
 from app_model.requests import Form
 from rewind import EventsDeleted, InvalidArgument, NewEvent
 
-MAX_EVENTS = 800  # the retention, which is over twice what the steps write
+MAX_EVENTS = 700  # the retention, which is over twice what the steps write
 FILLER = "{a}filler"
 BUSY_STEPS = "execute", "execute", "execute_many", "repeat", "crowd", "bulk", "old"
 
@@ -21,6 +22,16 @@ def old(tenant, random):
     tenant.run.log(f"  {name}: {event}")
     tenant.application.other.store.append(name, event)
     tenant.model.add(tenant.model.streams[name], event.type, values, Origin(correlation))
+
+
+def old_timers(tenant, random):
+    """Set a timer as 0.13.0 did, whose `$timers` events had all inherited metadata, also what is personal."""
+    name = random.choice(list(SOURCES))
+    timer, at = f"once:{SOURCES[name]}", tenant.model.now + timedelta(seconds=random.randrange(7200))
+    data, correlation = json.dumps({timer: at.isoformat()}).encode(), tenant.run.new_secret(SOURCES[name])
+    event = NewEvent("$timers", data, metadata={"correlation_id": correlation})
+    tenant.application.other.store.append(name, event)
+    tenant.model.replace_timers(tenant.model.streams[name], TimerChange(timer, at), correlation)
 
 
 def load(tenant, random):

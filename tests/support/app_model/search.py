@@ -13,11 +13,10 @@ from app_model.run import Run
 
 
 class Failure(NamedTuple):
-    """`kind` is the broken invariant or the error, without what varies. `is_violation` says which of the two."""
+    """`kind` is the broken invariant or the error, without what varies."""
 
     plan: Plan
     kind: str
-    is_violation: bool
     text: str
 
 
@@ -36,7 +35,7 @@ def failure_of(plan):
         is_violation = isinstance(error, Violation)
         problem = str(error) if is_violation else "".join(traceback.format_exception(error, limit=-8))
         kind = re.sub(r"\d+|'[^']*'", "_", (problem if is_violation else repr(error)).partition("\n")[0])[:120]
-        return Failure(plan, kind, is_violation, "\n".join([f"seed {plan.seed}: {plan.options}", *run.story, problem]))
+        return Failure(plan, kind, "\n".join([f"seed {plan.seed}: {plan.options}", *run.story, problem]))
     finally:
         logging.disable(logging.NOTSET)
     return None

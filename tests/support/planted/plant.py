@@ -110,7 +110,7 @@ def _variant(function: FunctionType, change: Change | Returns) -> CodeType:
         _apply(lines, hunk, function.__qualname__)
     tree = ast.parse("\n".join(lines))
     (definition,) = tree.body
-    assert isinstance(definition, ast.FunctionDef)
+    assert isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef)
     definition.decorator_list = []
     if isinstance(change, Returns):
         definition.body = ast.parse(f"return {change.value!r}").body

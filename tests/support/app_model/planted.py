@@ -1,0 +1,156 @@
+"""Bugs that the model test must find without being aimed at them. Most were faults of earlier releases."""
+
+from planted.plant import Change, Returns, changed
+
+from app_model.plan import draw_plan
+from app_model.search import failure_of
+from rewind.app.codec.converting import Conversions
+from rewind.app.codec.personal import PersonalFields
+from rewind.app.commands import closing_events, model
+from rewind.app.commands.bulk_jobs import BulkJob
+from rewind.app.commands.drafts import Drafter
+from rewind.app.commands.forgetting import plan
+from rewind.app.commands.forgetting.search import Search
+from rewind.app.commands.query_commands import QueryCommand
+from rewind.app.commands.repeated_decisions import Decider
+from rewind.app.commands.shared_appends import Share, SharedAppend
+from rewind.app.commands.stream_commands import Command
+from rewind.app.reactors.reactor_worker import GroupWorker
+from rewind.app.timers.timer_index import TimerIndex
+from rewind.app.timers.timer_renewal import Renewal
+
+BUGS = {
+    "a query folds all parts of a split event": Change(
+        model.Model.step,
+        """
+        - value = Parts(filter(wants, split.parts)) if wants else split.parts
+        + value = split.parts
+        """,
+    ),
+    "a query folds an event that is converted to another class": Change(
+        model.Model.step,
+        """
+        - if wants and self.name_of(value) != event.type and not wants(value):
+        + if False:
+        """,
+    ),
+    "a query's repetition folds all parts": Change(
+        QueryCommand._first_outcome,
+        """
+        - for event in filter(self._matches, events[events.index(found) :]):
+        + for event in events[events.index(found) :]:
+        """,
+    ),
+    "a conversion gives no subclasses": Returns(Conversions.subclasses_from, set()),
+    "forget misses a reactor's copy": Returns(Search._find_copies),
+    "forget misses a subclass in a joined codec": Returns(PersonalFields.unlisted_subclasses, []),
+    "forget leaves stored timers' metadata": Returns(plan._has_metadata, value=False),
+    "personal metadata is inherited": Change(
+        model.Model.inherited,
+        """
+        - return without_paths(found, {*self.personal_paths, *personal_paths})
+        + return found
+        """,
+    ),
+    "a repetition returns a forgotten value": Change(
+        Command._append,
+        """
+        - if type(results[0]) is RepeatedResult and any(self._keys.values()):
+        + if False:
+        """,
+    ),
+    "a decision that reads the clock is refused": Change(
+        Decider.decide,
+        """
+        - self._calls += 1
+        + if self._calls and (first := vars(gc).pop(id(self))) and len(self._decide(first[0])[0]) < first[1]:
+        +     raise InvalidArgument("decide has a side effect")
+        + vars(gc)[id(self)] = None
+        + self._calls += 1
+        + vars(gc)[id(self)] = state, len(self._decide(state)[0])
+        """,
+    ),
+    "start begins a stream again that has had a timer": Change(
+        Command._attempt,
+        """
+        - if not entry.is_unchanged_since(expected) or (self._request.is_start and entry.had_timers):
+        + if not entry.is_unchanged_since(expected):
+        """,
+    ),
+    "a timer's events have no cause": Change(
+        Drafter._draft,
+        """
+          ended = (metadata := dict(source)).pop(ONCE_KEY, ())
+        + metadata.pop("causation_id")
+        """,
+    ),
+    "tenants share the rows of a timer index": Change(
+        TimerIndex.__init__,
+        """
+        - self._prefix = prefix
+        + self._prefix = ""
+        """,
+    ),
+    "timers that cannot fire are renewed for ever": Change(
+        Renewal._renew,
+        """
+        - if entry.timers_position > position or (entry.has_gap and last < now):
+        + if entry.timers_position > position:
+        """,
+    ),
+    "timers fire before the new groups exist": Returns(GroupWorker.fix_start),
+    "a shared append's refusal counts after a conflict": Change(
+        Share.outcomes,
+        """
+          if isinstance(answer, CONFLICTS):
+        +     if refusal is not None:
+        +         raise refusal
+        """,
+    ),
+    "a shared append takes a repetition": Change(
+        SharedAppend.admits,
+        """
+        - is_new = key not in self._keys and key not in self._base.commands
+        + is_new = True
+        """,
+    ),
+    "a bulk job goes on after a failure": Change(
+        BulkJob._collect,
+        """
+        - commands.clear()
+        + commands.popleft()
+        """,
+    ),
+    "a bulk job drops a command that has lost a race": Change(
+        BulkJob._collect,
+        """
+          is_next = False
+        + if outcomes is None:
+        +     commands.popleft()
+        """,
+    ),
+    "a fold from a closing event lacks the IDs before it": Change(
+        closing_events.needed_ids,
+        """
+        - return NeededIds(span=_span(model.id_lifetime)) if has_id else NeededIds()
+        + return NeededIds()
+        """,
+    ),
+    "a reaction lacks the IDs before a closing event": Change(
+        closing_events.needed_ids,
+        """
+        - return NeededIds(first=cause.timestamp - _span(CAUSE_MARGIN))
+        + return NeededIds()
+        """,
+    ),
+}
+
+
+def find(name, seeds):
+    """Plant a bug, and return the first failure of a seed that is clean without it, or None."""
+    for each in map(draw_plan, seeds):
+        with changed(BUGS[name]):
+            failure = failure_of(each)
+        if failure and not failure_of(each):
+            return failure
+    return None

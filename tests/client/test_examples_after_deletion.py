@@ -1,11 +1,10 @@
-"""The snapshot recipe and the example programs, on streams with tombstones and erased events."""
+"""The example programs, on streams with tombstones and erased events."""
 
 import runpy
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from manual import block
 
 import rewind
 from rewind import NewEvent
@@ -23,21 +22,6 @@ def store():
 
 def example(name):
     return SimpleNamespace(**runpy.run_path(str(CLIENT / "examples" / f"{name}.py")))
-
-
-def test_the_snapshot_recipe_survives_each_deletion_of_snapshots(store):
-    names = {"store": store, "NewEvent": NewEvent}
-    exec(block("long-streams-snapshots"), names)  # noqa: S102 - our own guide
-    for _ in range(2):
-        store.append("cart", [NewEvent("ItemAdded", b"")] * 100)
-        names["load"]("cart")
-
-    for delete, *arguments in ((store.truncate_stream, 2), (store.erase, rewind.ALL), (store.delete_stream,)):
-        delete("snapshot-1-cart", *arguments)
-        assert names["load"]("cart") == (200, 200)
-    store.delete_stream("cart")
-    with pytest.raises(rewind.EventsDeleted):
-        names["load"]("cart")
 
 
 def test_the_projection_drops_the_rows_of_forgotten_accounts(store, tmp_path, monkeypatch):

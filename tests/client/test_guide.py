@@ -61,18 +61,6 @@ def test_the_past_and_the_subscription_after_it_fit_together(names: dict[str, An
     assert (books, next(names["subscription"]).type) == ([], "OrderPlaced")
 
 
-def test_a_snapshot_gives_the_state_of_the_whole_stream(names: dict[str, Any]) -> None:
-    run("long-streams-snapshots", names)
-    states = []
-
-    for count in (120, 5):
-        names["store"].append("cart-1", [NewEvent("ItemAdded", b"")] * count)
-        states.append(names["load"]("cart-1"))
-
-    assert states == [(120, 120), (125, 125)]
-    assert names["store"].version("snapshot-1-cart-1") == 1
-
-
 def test_the_recipes_for_deletion_leave_what_they_say(names: dict[str, Any]) -> None:
     run("deletion-erase", names)
     run("deletion-tombstones", names)

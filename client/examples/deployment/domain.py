@@ -24,3 +24,8 @@ def writable() -> dict[str, type[Paid]]:
 def amount(value: object) -> int:
     """Return the cents that an event adds to its order."""
     return value.cents if isinstance(value, Paid) else 0
+
+
+def add_amount(total: int, value: object) -> int:
+    """Return an order's total after an event."""
+    return total + amount(value)

@@ -36,3 +36,8 @@ def writable() -> dict[str, type[Paid | Refunded]]:
 def amount(value: object) -> int:
     """Return the cents that an event adds to its order."""
     return -value.cents if isinstance(value, Refunded) else value.cents if isinstance(value, Paid) else 0
+
+
+def add_amount(total: int, value: object) -> int:
+    """Return an order's total after an event."""
+    return total + amount(value)

@@ -86,7 +86,7 @@ def close(tenant, random):
     if closings and (options.is_partial or options.begins_at_closing) and random.random() < 0.4:
         version, order = random.choice(closings[-2:])
         tenant.run.settle()
-        if tenant.application.other.store.truncate_stream(name, before=version):
+        if version > 1 and tenant.application.other.store.truncate_stream(name, before=version):
             stream.cut(order)
 
 

@@ -5,6 +5,8 @@ import inspect
 from contextlib import contextmanager
 from threading import Thread
 
+from app_examples.domain import WAIT_S
+
 import rewind
 from rewind import app
 
@@ -12,8 +14,8 @@ from rewind import app
 class Process:
     """Calls the blocking interface. Any thread may use it."""
 
-    def __init__(self, url):
-        self.store = rewind.connect(url, credentials="")
+    def __init__(self, url, timeout=WAIT_S):
+        self.store = rewind.connect(url, credentials="", timeout=timeout)
 
     def kind(self, name):
         """Return a class of `rewind.app`."""
@@ -34,9 +36,9 @@ class Process:
 class AsyncProcess(Process):
     """Calls the asyncio interface, on a loop in another thread."""
 
-    def __init__(self, url, loop):
+    def __init__(self, url, loop, timeout=WAIT_S):
         self._loop = loop
-        self.store = self.call(rewind.connect_async, url, credentials="")
+        self.store = self.call(rewind.connect_async, url, credentials="", timeout=timeout)
 
     def kind(self, name):
         return getattr(app, f"Async{name}")

@@ -1,14 +1,18 @@
 """The manual's examples of SQL give the answers that it shows."""
 
+import json
 import re
 import shlex
 import subprocess
 import sys
+from datetime import timedelta
 
 import polars as pl
+from app_examples.domain import CODEC, Added, add, commands_on, ring
 from manual import block, block_names
 
 from rewind import NewEvent
+from rewind.app import Reactor, Timer, Timers, metadata, settle
 from rewind.arrow import EventTable
 from rewind.cli.sql.command import sql
 
@@ -60,7 +64,26 @@ def test_the_examples_give_the_answers_that_the_page_shows(fresh_memory, run, tm
         command, answer = re.fullmatch(r'\$ (.*?".*?")\n(.*)', text, re.DOTALL).groups()
         assert [line.rstrip() for line in output_of(command).splitlines()] == answer.splitlines()
     exec(block("sql-frames").replace("127.0.0.1:7070", fresh_memory.url), {})  # noqa: S102 - the manual's example
-    assert len(block_names("sql-")) == 5
+    assert len(block_names("sql-")) == 6
+
+
+def test_the_query_for_a_request_shows_what_its_timer_and_a_reactor_have_written(store, run):
+    commands = commands_on(store)
+    with metadata(correlation_id="request-5"):
+        commands.start("order", [Added(1), Timer.after("t", timedelta(0))])
+    commands.start("other", [Added(2)])
+    reactor = Reactor(commands, "r", CODEC, lambda *_: {"bill": add(3)}, prefix="order", after=None)
+    settle(reactor, Timers(commands, {"t": ring}, prefix="order"))
+
+    _, output, _ = run(*shlex.split(block("sql-caused"))[1:], "--json")
+
+    found = [tuple(json.loads(line).values()) for line in output.splitlines() if "$timers" not in line]
+    assert found == [
+        ("order", 2, "Added", None),
+        ("bill", 1, "Added", "order:2"),
+        ("order", 4, "Rang", "order:1"),
+        ("bill", 2, "Added", "order:4"),
+    ]
 
 
 def test_the_expressions_in_the_text_work(store, run, query, tmp_path):

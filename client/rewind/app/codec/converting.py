@@ -134,7 +134,8 @@ def _annotated_results(function: Function) -> list[Any]:
 
 
 def _items(annotation: object) -> Iterator[object]:
-    for member in union_members(annotation):
+    # Projections have stored filters that follow from this, so reading more of an annotation would force a rebuild.
+    for member in union_members(annotation, fills_aliases=False):
         if get_origin(member) in (list, tuple, Sequence) and get_args(member):
             yield from (item for each in get_args(member) if each is not ... for item in _items(each))
         else:

@@ -6,8 +6,8 @@ pydantic and attrs are optional, so their classes are recognised by their attrib
 from collections.abc import Callable, Iterator
 from dataclasses import MISSING, fields, is_dataclass
 from functools import lru_cache
-from types import GenericAlias, NoneType, UnionType
-from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_type_hints
+from types import GenericAlias, NoneType
+from typing import Annotated, Any, NamedTuple, TypeVarTuple, Union, Unpack, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -83,23 +83,28 @@ def _is_excluded(*infos: object) -> bool:
     return any(getattr(info, "exclude", None) is True or callable(getattr(info, "exclude_if", None)) for info in infos)
 
 
-def union_members(union: Any) -> list[Any]:
+def union_members(union: Any, *, fills_aliases: bool = True) -> list[Any]:
     """Return the members of a union, which may contain `Annotated` and the aliases of `type` statements."""
     if hasattr(union, "__value__"):
-        return union_members(_aliased(union))
-    if get_origin(union) is Annotated:
-        return union_members(get_args(union)[0])
-    if get_origin(union) in (Union, UnionType):
-        return [cls for member in get_args(union) for cls in union_members(member)]
-    return [union]
+        parts = [_aliased(union) if fills_aliases else union.__value__]
+    elif get_origin(union) is Annotated:
+        parts = [get_args(union)[0]]
+    elif get_origin(union) is Union:
+        parts = list(get_args(union))
+    else:
+        return [union]
+    return [member for part in parts for member in union_members(part, fills_aliases=fills_aliases)]
 
 
 def _aliased(alias: Any) -> Any:
     """Return the value of a `type` statement, with the arguments of a generic one filled in."""
-    value: Any = GenericAlias(list, (alias.__value__,))  # Unlike a bare type variable, this takes arguments.
-    if (given := dict(zip(alias.__type_params__, get_args(alias), strict=False))) and value.__parameters__:
-        value = value[tuple(given.get(each, each) for each in value.__parameters__)]
-    return get_args(value)[0]
+    value = alias.__value__
+    if arguments := get_args(alias):
+        # A tuple that lists the parameters before the value takes its arguments in the order of the alias.
+        parameters = (Unpack[each] if isinstance(each, TypeVarTuple) else each for each in alias.__type_params__)
+        template: Any = GenericAlias(tuple, (*parameters, value))
+        value = get_args(template[arguments])[-1]
+    return NoneType if value is None else value
 
 
 def _rivals(annotation: object, outer: tuple[object, ...]) -> Iterator[type]:

@@ -5,18 +5,19 @@ a day of the year 1711, and it takes a fraction of a minute for one of a second.
 """
 
 import re
+from contextlib import suppress
 from datetime import datetime
 
 from rewind.errors import InvalidArgument
 from rewind_cluster.names import shown
-from rewind_cluster.util.formatting import ISO_TIME, parse_iso_time
+from rewind_cluster.util.formatting import ISO_TIME, from_iso, parse_iso_time
 
 # This matches a fraction of more than six digits. Group 1 has the first six, unless they are all zero.
 _BELOW_MICROSECONDS = re.compile(r"(?:\.000000|(\.\d{6}))\d+Z\Z")
 # These would pass for times with an offset: a Unix time before a zone, and minutes behind a dash.
 _ONLY_LIKE_AN_OFFSET = re.compile(r"\d{9}.*|[-\d]{8,10}\D\d\d-\d+")
-# Exports have such times, because Python took a colon for the decimal point before 3.14.
-_COLON_BEFORE_FRACTION = re.compile(r"(?<=[^-+:]\d\d:\d\d:\d\d):(?=\d)")
+# Python took a fraction in these places before 3.14: behind any number, without digits, and behind an offset's colon.
+_ODD_FRACTION = re.compile(r"[.,](?:\d{6}[^-+Z]*|\d*)(?=[-+Z]|\Z)|(?<=[-+]\d\d:\d\d:\d\d):\d+\Z", re.ASCII)
 _SPACE_BEFORE_OFFSET = re.compile(r"([.,]\d+) (?=[-+Z])")
 
 
@@ -44,6 +45,17 @@ def time_text(given: object) -> str:
     return f"{time.isoformat(timespec='microseconds' if digits else 'auto')}{digits}Z"
 
 
+def exported_time_text(given: object) -> str:
+    """Return what `time_text` does, and also keep the odd times with an offset that 0.2.0 and 0.3.0 have exported."""
+    try:
+        return time_text(given)
+    except InvalidArgument:
+        with suppress(ValueError):
+            if isinstance(given, str) and from_iso(_ODD_FRACTION.sub("", given)).tzinfo is not None:
+                return given
+        raise
+
+
 def is_stored_unchanged(value: object) -> bool:
     """Return whether a value is a well-formed time that `time_text` returns as it is."""
     try:
@@ -60,7 +72,7 @@ def cut_to_microseconds(text: str) -> str:
 def _readable(given: str) -> str:
     """Remove the space before an offset where Python refuses it, which depends on the digits of the fraction."""
     try:
-        datetime.fromisoformat(given)
+        from_iso(given)
     except ValueError:
         return _SPACE_BEFORE_OFFSET.sub(r"\1", given) if ISO_TIME.fullmatch(given) else given
     return given
@@ -68,7 +80,7 @@ def _readable(given: str) -> str:
 
 def _from_iso(given: str) -> datetime:
     try:
-        return datetime.fromisoformat(_COLON_BEFORE_FRACTION.sub(".", given))
+        return from_iso(given)
     except ValueError:
         raise _invalid_time(given) from None
 

@@ -26,6 +26,27 @@ ISO_TIME = re.compile(
     """,
     re.ASCII | re.VERBOSE,
 )
+_COLON_BEFORE_FRACTION = re.compile(r"\A([-W\d]{7,10}?.\d\d:\d\d:\d\d):(?=\d)", re.ASCII | re.DOTALL)
+# Behind a date, a dash may also begin the time of day.
+_OFFSET = re.compile(r"(?<=[-+])(?<!^.{9})(?<!^.{11})(\d\d)(:?)(\d\d)(?:\2(\d\d))?(?=(?:[.,]?\d+)?\Z)", re.ASCII)
+
+
+def from_iso(text: str) -> datetime:
+    """Do what `datetime.fromisoformat` does, and also read two forms that events and exports have.
+
+    Python refuses a colon before the fraction of a second since 3.14, and an offset such as `+01:75` since 3.15.
+    """
+    try:
+        return datetime.fromisoformat(text)
+    except ValueError:
+        return datetime.fromisoformat(_OFFSET.sub(_carried, _COLON_BEFORE_FRACTION.sub(r"\1.", text)))
+
+
+def _carried(offset: re.Match[str]) -> str:
+    """Return an offset with fewer than 60 minutes and seconds."""
+    hours, colon, minutes, seconds = offset.groups("0")
+    total_s = int(hours) * 3600 + int(minutes) * 60 + int(seconds)
+    return f"{total_s // 3600:02}{colon}{total_s // 60 % 60:02}{colon}{total_s % 60:02}"
 
 
 def parse_iso_time(text: str) -> datetime:
@@ -33,7 +54,7 @@ def parse_iso_time(text: str) -> datetime:
     text = text.replace("z", "Z")  # RFC 3339 allows both.
     if not ISO_TIME.fullmatch(text):
         raise ValueError(text)
-    time = datetime.fromisoformat(text)
+    time = from_iso(text)
     if text.isdigit() and time.year not in PLAIN_DATE_YEARS:
         raise ValueError(text)
     return time if time.tzinfo else time.replace(tzinfo=UTC)

@@ -4,6 +4,8 @@ Each `check_` function takes a value as the caller gave it, and returns it in th
 `InvalidArgument`, or `TooLarge` for a value over a limit.
 """
 
+import builtins
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from itertools import islice
@@ -36,6 +38,8 @@ ACK_INTERVAL_MAX_S = 2  # An acknowledgement must reach the cluster well before 
 RETRY_AFTER_MAX_S = DELAY_MAX_US / 1e6
 # An iterable may be endless, so only this many items are read. That is far above any argument's limit.
 ITEMS_MAX = 1 << 16
+# The mappings whose items can be looked at without running an application's code. `frozendict` is new in Python 3.15.
+PLAIN_MAPPINGS = (dict, OrderedDict, defaultdict, getattr(builtins, "frozendict", dict))
 VERSION_MAX = UINT_MAX // 2  # far beyond any stream, and sums of two stay in 64 bits
 AGE_MAX = timedelta(days=365_250)  # in microseconds, this still fits into 64 bits
 # The timestamp of the year 2000. Unix times are lower, until 2092 even in nanoseconds.

@@ -15,6 +15,7 @@ from rewind_cluster.fast import native_implementation
 
 CONTEXT_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}\Z")
 CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+_UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")  # also separators of lines, and surrogates
 PARTITION_KEY = re.compile(r"\{([^}]+)\}")
 
 STREAM_BYTES_MAX = 255  # With partition, context and version, a key stays well below LMDB's limit of 511 bytes.
@@ -58,6 +59,11 @@ def shown(value: object) -> str:
     if not text.isprintable():
         text = repr(text)[1:-1]
     return text if len(text) <= SHOWN_CHARACTERS_MAX else f"{text[: SHOWN_CHARACTERS_MAX - 3]}..."
+
+
+def is_printable(text: str) -> bool:
+    """Return whether a text is one line of Unicode. `str.isprintable` would refuse what only a newer Python knows."""
+    return not _UNPRINTABLE.search(text)
 
 
 def check_identifier(what: str, name: object) -> str:

@@ -16,7 +16,7 @@ import msgspec
 from rewind.app.base.logs import log
 from rewind.errors import InvalidArgument, TooLarge
 from rewind.events import Event
-from rewind_cluster.names import shown
+from rewind_cluster.names import is_printable, shown
 from rewind_cluster.util.formatting import EPOCH, MICROSECOND
 
 # Each change writes all timers of the stream again, so their number and their names are limited.
@@ -47,7 +47,7 @@ class Timer:
 
     def __post_init__(self) -> None:
         name: object = self.name
-        if not isinstance(name, str) or not name.isprintable() or not 0 < len(name) <= NAME_LENGTH_MAX:
+        if not isinstance(name, str) or not is_printable(name) or not 0 < len(name) <= NAME_LENGTH_MAX:
             text = f"timer name {shown(name)} is not a text of 1 to {NAME_LENGTH_MAX} printable characters"
             raise InvalidArgument(text)
         check_datetime(f"the time of timer {self.name!r}", self.at, ": for a duration, use Timer.after")

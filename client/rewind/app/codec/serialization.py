@@ -71,7 +71,7 @@ def _parts(value: Any) -> list[tuple[str, Any]]:
     """Return a value's fields or items, each after its step in a path. Keys are data, so no step names a key."""
     if fields := stored_fields(type(value)):
         return [(f".{field.name}", getattr(value, field.name, None)) for field in fields]
-    if isinstance(value, dict):
+    if isinstance(value, Mapping):
         return [("[]", item) for item in (*value, *value.values())]
     return [("[]", item) for item in value] if isinstance(value, _ARRAYS) else []
 

@@ -20,6 +20,7 @@ from traceback import TracebackException, walk_tb
 from types import FrameType
 from typing import Protocol, cast
 
+from rewind.arguments import PLAIN_MAPPINGS
 from rewind.errors import InvalidArgument
 from rewind.events import Event
 from rewind_cluster.names import shown
@@ -114,8 +115,8 @@ def _trace(error: Exception, by_id: Mapping[int, Event], kind: type[DeliveryLike
 
 
 def _items(value: object) -> list[object]:
-    items: object = value.values() if type(value) is dict else value
-    if type(value) in (dict, list, tuple, set, deque):
+    items = cast("Mapping[object, object]", value).values() if type(value) in PLAIN_MAPPINGS else value
+    if type(value) in (*PLAIN_MAPPINGS, list, tuple, set, deque):
         with suppress(RuntimeError):  # another thread has changed it
             return list(islice(cast("Iterable[object]", items), ITEMS_MAX))
     return []

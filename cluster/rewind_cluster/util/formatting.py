@@ -26,9 +26,9 @@ ISO_TIME = re.compile(
     """,
     re.ASCII | re.VERBOSE,
 )
-_COLON_BEFORE_FRACTION = re.compile(r"\A([-W\d]{7,10}?.\d\d:\d\d:\d\d):(?=\d)", re.ASCII | re.DOTALL)
-# Behind a date, a dash may also begin the time of day.
-_OFFSET = re.compile(r"(?<=[-+])(?<!^.{9})(?<!^.{11})(\d\d)(:?)(\d\d)(?:\2(\d\d))?(?=(?:[.,]?\d+)?\Z)", re.ASCII)
+_DATE = r"\d{4}(?:-\d\d-\d\d|\d{4}|-W\d\d(?:-\d)?|W\d\d\d?)"
+_COLON_BEFORE_FRACTION = re.compile(rf"\A({_DATE}.\d\d:\d\d:\d\d):(?=\d)", re.ASCII | re.DOTALL)
+_OFFSET = re.compile(rf"\A({_DATE}.\d\d[^-+]*[-+])(\d\d)(:?)(\d\d)(?:\3(\d\d))?", re.ASCII | re.DOTALL)
 
 
 def from_iso(text: str) -> datetime:
@@ -43,10 +43,10 @@ def from_iso(text: str) -> datetime:
 
 
 def _carried(offset: re.Match[str]) -> str:
-    """Return an offset with fewer than 60 minutes and seconds."""
-    hours, colon, minutes, seconds = offset.groups("0")
+    """Return a time whose offset has fewer than 60 minutes and seconds."""
+    time, hours, colon, minutes, seconds = offset.groups("0")
     total_s = int(hours) * 3600 + int(minutes) * 60 + int(seconds)
-    return f"{total_s // 3600:02}{colon}{total_s // 60 % 60:02}{colon}{total_s % 60:02}"
+    return f"{time}{total_s // 3600:02}{colon}{total_s // 60 % 60:02}{colon}{total_s % 60:02}"
 
 
 def parse_iso_time(text: str) -> datetime:

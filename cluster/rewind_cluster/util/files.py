@@ -1,4 +1,8 @@
-"""Files: checks of small ones that a program reads again when they change, such as keys, and the sync of names."""
+"""Files: checks of paths and of small files that a program reads again when they change, and the sync of names.
+
+`Path.exists`, `is_dir`, `is_file` and `glob` take a missing permission or a failing disk for absence. Where absence
+changes a result, use the checks here, which raise `OSError` if they cannot know.
+"""
 
 import errno
 import os
@@ -8,19 +12,24 @@ from pathlib import Path
 FILE_BYTES_MAX = 1024 * 1024  # several times a bundle of all public root certificates
 
 
+def exists(path: Path) -> bool:
+    """Return whether a path names anything, even a link that leads nowhere."""
+    return bool(_mode(path, follow_symlinks=False))
+
+
 def is_directory(path: Path) -> bool:
-    """Return whether a path leads to a folder. Unlike `Path.is_dir`, it raises `OSError` if that cannot be known."""
+    """Return whether a path leads to a folder."""
     return stat.S_ISDIR(_mode(path))
 
 
 def is_regular_file(path: Path) -> bool:
-    """Return whether a path leads to a file. Unlike `Path.is_file`, it raises `OSError` if that cannot be known."""
+    """Return whether a path leads to a file."""
     return stat.S_ISREG(_mode(path))
 
 
-def _mode(path: Path) -> int:
+def _mode(path: Path, *, follow_symlinks: bool = True) -> int:
     try:
-        return path.stat().st_mode
+        return path.stat(follow_symlinks=follow_symlinks).st_mode
     except OSError as error:
         if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
             return 0

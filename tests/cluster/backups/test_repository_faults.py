@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgpack
 import pytest
+from permissions import forbidden
 from simulator.disasters.memory_repository import MemoryRepository
 
 from rewind_cluster.backups.directory import TEMPORARY_PREFIX
@@ -86,6 +87,18 @@ def test_an_unreadable_folder_is_skipped_if_foreign_and_otherwise_named(reposito
         repository.list_files("a")
     with pytest.raises(UnreadableFolderError, match="cannot list b/"):
         repository.list_files("b", on_unreadable=errors.append)
+
+
+def test_a_link_to_a_file_out_of_reach_is_not_passed_over(directory, tmp_path: Path, tmp_path_factory):
+    directory.write(f"{NEW}x", MAGIC)
+    (target := tmp_path_factory.mktemp("archive") / "y").write_bytes(MAGIC)
+    for name in ("y", ".y"):
+        (tmp_path / NEW / name).symlink_to(target)
+
+    with forbidden(target.parent):
+        assert [each.path for each in directory.hidden_files()] == [f"{NEW}.y"]
+        with pytest.raises(UnreadableFolderError, match="Permission denied"):
+            directory.list_files()
 
 
 def test_a_loop_of_links_does_not_break_a_listing(directory, tmp_path: Path):

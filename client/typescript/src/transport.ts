@@ -31,8 +31,7 @@ export const withFetch: Transport = (url, { headers, body, signal }) =>
     signal,
   });
 
-type Dispatch = (options: object, handler: object) => boolean | undefined;
-type Dispatcher = { dispatch: Dispatch; compose(intercept: (next: Dispatch) => Dispatch): unknown };
+type Dispatcher = { dispatch(options: object, handler: object): unknown; isMockActive?: boolean | undefined };
 
 /** Returns the program's dispatcher for a version of undici's interface, from where undici's README says it is. */
 function globalDispatcher(version: 1 | 2): Dispatcher | undefined {
@@ -45,11 +44,16 @@ function globalDispatcher(version: 1 | 2): Dispatcher | undefined {
  */
 function withoutHttp2(): object {
   new Headers(); // Node makes its dispatcher at the first use of the Fetch API.
-  const dispatcher = globalDispatcher(2)?.compose((next) => (options, handler) => {
-    if ("onRequestStart" in handler) return next({ ...options, allowH2: false }, handler);
-    return globalDispatcher(1)?.dispatch(options, handler); // The program has installed the `fetch` of undici 6 or 7.
-  });
-  return dispatcher ? { dispatcher } : {};
+  const own = globalDispatcher(2);
+  if (!own) return {};
+  const dispatcher: Dispatcher = {
+    dispatch(options, handler) {
+      if ("onRequestStart" in handler) return own.dispatch({ ...options, allowH2: false }, handler);
+      return globalDispatcher(1)?.dispatch(options, handler); // The program has installed undici 6's or 7's `fetch`.
+    },
+    isMockActive: own.isMockActive, // `fetch` then passes the body as text, which a `MockAgent` can match.
+  };
+  return { dispatcher };
 }
 
 function post(json: string): RequestInit {

@@ -3,7 +3,9 @@
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
+import { readFileSync } from "node:fs";
 import http from "node:http";
+import http2 from "node:http2";
 import * as rewind from "rewind-eventstore";
 import { nodeHttp } from "rewind-eventstore/node";
 
@@ -96,6 +98,35 @@ export function proxy(test, choose) {
     response.on("close", () => response.writableFinished || onward.destroy());
     onward.on("error", () => response.destroy()).end(body);
   });
+}
+
+/**
+ * Starts a proxy that ends TLS and offers HTTP/2. Like nginx, it closes a connection gracefully after so many requests.
+ * After `forget`, the connections so far get no answers, as if a NAT gateway had forgotten them.
+ */
+export async function tlsProxy(test, requestsMax = Number.POSITIVE_INFINITY) {
+  const [pem, served, forgotten, sockets] = [readFileSync(process.env.SERVER_PEM), new Map(), new Set(), []];
+  const server = http2.createSecureServer({ key: pem, cert: pem, allowHTTP1: true }, (request, response) => {
+    const session = request.stream?.session;
+    const connection = session ?? request.socket;
+    if (forgotten.has(connection)) return;
+    served.set(connection, (served.get(connection) ?? 0) + 1);
+    if (served.get(connection) === requestsMax) session ? session.close() : response.setHeader("connection", "close");
+    const headers = Object.fromEntries(Object.entries(request.headers).filter(([name]) => !name.startsWith(":")));
+    const onward = http.request(gateways[0] + request.url, { method: request.method, headers }, (answer) =>
+      answer.pipe(response.writeHead(answer.statusCode, { "content-type": answer.headers["content-type"] })),
+    );
+    request.pipe(onward.on("error", () => response.destroy()));
+  });
+  await once(server.on("connection", (socket) => sockets.push(socket)).listen(0, "127.0.0.1"), "listening");
+  test.after(() => {
+    server.close();
+    for (const socket of sockets) socket.destroy();
+  });
+  const forget = () => {
+    for (const connection of served.keys()) forgotten.add(connection);
+  };
+  return { url: `https://127.0.0.1:${server.address().port}`, forget };
 }
 
 /** Returns a store whose first write meets a fault, and the list of the writes that it has sent. */

@@ -5,7 +5,7 @@ import { once } from "node:events";
 import { test } from "node:test";
 import { setImmediate } from "node:timers/promises";
 import { AccessDenied, InvalidArgument, OutcomeUnknown, Unavailable } from "rewind-eventstore";
-import { all, connect, deferred, event, gateways, rejects, serve, store, unique } from "./support.js";
+import { all, connect, deferred, event, gateways, rejects, serve, store, tlsProxy, unique } from "./support.js";
 
 const JSON_TYPE = { "content-type": "application/json" };
 const EVENT_STREAM = { "content-type": "text/event-stream" };
@@ -31,6 +31,31 @@ test("calls one after the other reuse their connections", async (t) => {
   for (let calls = 0; calls < 20; calls++) await own.version("s");
 
   assert.ok(sockets.size <= 2, `${sockets.size} connections`);
+});
+
+// The next two tests fail if Node's `fetch` speaks HTTP/2, as it would if undici's global dispatcher got another name.
+
+test("no append fails when a proxy that offers HTTP/2 closes its connections gracefully", async (t) => {
+  const [own, stream] = [connect({ urls: (await tlsProxy(t, 10)).url, timeout: 60_000 }), unique()];
+  const appendSome = async () => {
+    for (let count = 0; count < 10; count++) await own.append(stream, [event()], { expected: "any" });
+  };
+
+  await Promise.all(Array.from({ length: 16 }, appendSome));
+
+  assert.equal(await store.version(stream), 160);
+});
+
+test("a connection that has fallen silent is not used again", async (t) => {
+  const { url, forget } = await tlsProxy(t);
+  const own = connect({ urls: url, timeout: 30_000, onError: () => {} });
+  await own.version("s");
+  await setImmediate(); // The connection is free again.
+  forget();
+
+  await own.version("s", { timeout: 500 }).catch((error) => assert.ok(error instanceof Unavailable));
+
+  assert.equal(await own.version(unique()), 0);
 });
 
 test("a character that is split between two packets stays whole", async (t) => {

@@ -14,6 +14,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 import pytest
+import trustme
 from gateways.guide import environment
 from gateways.running import Program, in_thread
 from manual import block, block_files, block_names, console_steps
@@ -80,6 +81,23 @@ Promise.all([import("rewind-eventstore"), import("./node_modules/rewind-eventsto
   ([imported, bundled]) => console.log(Object.keys(bundled).filter((n) => !required[n] || required[n] !== imported[n])),
 );
 """
+OWN_UNDICI = """
+import { connect, event, tlsProxy, unique } from "./test/support.js";
+const [undici, use] = [(await import(process.argv[2])).default, process.argv[3]];
+const { url } = await tlsProxy({ after() {} });
+if (use === "fetch") globalThis.fetch = undici.fetch;
+else if (use === "mock") {
+  const [agent, headers] = [new undici.MockAgent(), { "content-type": "application/json" }];
+  agent.disableNetConnect();
+  agent.get(url).intercept({ path: /append/, method: "POST", body: /Added/ }).reply(200, { version: 7 }, { headers });
+  undici.setGlobalDispatcher(agent);
+} else {
+  const agent = new undici.Agent();
+  undici.setGlobalDispatcher({ dispatch: (options, handler) => agent.dispatch(options, handler) });
+}
+console.log((await connect({ urls: url, timeout: 30_000 }).append(unique(), [event()], { expected: 0 })).version);
+process.exit();
+"""
 WITH_KEY = """
 import { connect } from "rewind-eventstore";
 for (const key of [undefined, "ab".repeat(32), `${process.argv[2]}\\n`]) {
@@ -122,6 +140,15 @@ def shop(package):
     """Return the guide's project, in which the tarball is installed."""
     run(package.parents[1], block("typescript-project"))
     return package.parents[1] / "shop"
+
+
+@pytest.fixture(scope="module")
+def tls(tmp_path_factory):
+    """Return the variables with which a program serves TLS on loopback, and trusts that server."""
+    folder, authority = tmp_path_factory.mktemp("tls"), trustme.CA()
+    authority.cert_pem.write_to_path(folder / "authority.pem")
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(folder / "server.pem")
+    return {"NODE_EXTRA_CA_CERTS": str(folder / "authority.pem"), "SERVER_PEM": str(folder / "server.pem")}
 
 
 @pytest.fixture
@@ -171,14 +198,26 @@ def test_require_gives_the_same_classes_as_import_and_has_types(shop):
 
 
 @pytest.mark.parametrize("transport", ["fetch", "nodeHttp"])
-def test_the_tests_of_the_package_pass(package, shop, cluster, start_gateway, transport):
+def test_the_tests_of_the_package_pass(package, shop, cluster, start_gateway, tls, transport):
     shutil.copytree(package / "test", shop / "test", dirs_exist_ok=True)
     gateways = ",".join(map(Program.url, [start_gateway(cluster) for _ in range(2)]))
 
     run(shop, f"npx tsc {STRICT} test/types.ts")
-    printed = run(shop, "node --test --test-reporter=tap test/*.test.js", GATEWAYS=gateways, TRANSPORT=transport)
+    printed = run(shop, "node --test --test-reporter=tap test/*.test.js", GATEWAYS=gateways, TRANSPORT=transport, **tls)
 
     assert int(re.search(r"^# pass (\d+)", printed, re.MULTILINE)[1]) > 40
+
+
+def test_a_programs_own_undici_and_its_mocks_work_behind_tls(package, shop, cluster, start_gateway, tls):
+    shutil.copytree(package / "test", shop / "test", dirs_exist_ok=True)
+    (shop / "undici.js").write_text(OWN_UNDICI, "utf-8")
+    url, majors = start_gateway(cluster).url(), (6, 7, 8)
+    run(shop, "npm install --no-save " + " ".join(f"undici{each}@npm:undici@{each}" for each in majors))
+    uses = [*(f"undici{each} fetch" for each in majors), "undici7 mock", "undici8 mock", "undici8 dispatcher"]
+
+    versions = [run(shop, f"node undici.js {use}", GATEWAYS=url, **tls).strip() for use in uses]
+
+    assert versions == ["1", "1", "1", "7", "7", "1"]
 
 
 def test_the_guide_compiles_and_prints_what_it_shows(shop, cluster, start_gateway):

@@ -36,7 +36,7 @@ def main(arguments: list[str]) -> None:
                 release = msgspec.json.decode(text, type=Release)
                 JOBS[name](Job(release, Api.of_this_pod(release.namespace)))
             case _:
-                sys.exit(__doc__)
+                sys.exit(__doc__ or 1)  # `-OO` removes the docstring.
     except JobError as error:
         sys.exit(f"rewind: {error}")
 

@@ -1,6 +1,8 @@
 """New events in, events out: what is checked, what is packed, what comes back."""
 
+import builtins
 from datetime import UTC, datetime
+from types import MappingProxyType
 from typing import Any
 from uuid import UUID
 
@@ -11,6 +13,7 @@ from rewind.core.appends.append import runs_of
 from rewind.errors import InvalidArgument, TooLarge
 from rewind.events import AppendResult, Event, NewEvent, time_of
 from rewind.packing import IDS_PER_DRAW, RandomIds, new_events
+from rewind.queries import Match
 from rewind.tokens import Origin
 from rewind_cluster.columns import ID_BYTES, check_events, pack_events, unpack_events
 
@@ -166,3 +169,11 @@ def test_what_is_printed_of_events_and_results_is_what_they_mean() -> None:
         "AppendResult(version=1, position=2, partition=3, time='1970-01-01T00:00:00.000001+00:00', "
         f"token={result.token!r})"
     )
+
+
+def test_no_mapping_passes_for_a_list_of_tags() -> None:
+    for mapping in (dict, MappingProxyType, getattr(builtins, "frozendict", dict)):
+        with pytest.raises(InvalidArgument, match="tags"):
+            new_events([NewEvent("A", b"", tags=mapping({"course": "7"}))], IDS)
+        with pytest.raises(InvalidArgument, match="tags"):
+            Match(tags=mapping({"course": "7"}))

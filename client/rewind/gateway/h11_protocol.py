@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Callable
-from typing import Any
+from typing import Any, override
 
 import h11
 import uvicorn
@@ -72,16 +72,19 @@ class H11Protocol(h11_impl.H11Protocol):
         """The size of what was received of an incomplete head, or of pipelined requests."""
         return len(self.conn.trailing_data[0])
 
+    @override
     def data_received(self, data: bytes) -> None:
         """Ignore what follows a request that closes the connection. A 400 for it would replace that one's answer."""
         if self.conn.their_state is not h11.MUST_CLOSE:
             super().data_received(data)
 
+    @override
     def on_response_complete(self) -> None:
         """Go on with the next request."""
         super().on_response_complete()
         self._on_response()
 
-    def send_400_response(self, msg: str) -> None:  # noqa: ARG002 - uvicorn's text names no cause.
+    @override
+    def send_400_response(self, msg: str) -> None:
         """Leave the refusal of a malformed request to the connection."""
         self._on_malformed(self.conn.our_state not in (h11.IDLE, h11.SEND_RESPONSE))

@@ -9,6 +9,7 @@ import asyncio
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from typing import override
 
 import uvicorn
 from starlette.types import ASGIApp
@@ -33,6 +34,7 @@ class Connection(H11Protocol):
     last_active_s = 0.0  # The time of the last request or response, or of the connection's start.
     _timer: asyncio.TimerHandle | None = None
 
+    @override
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override] # as in uvicorn
         """Register the connection, and evict the stalest one if there are too many."""
         super().connection_made(transport)
@@ -42,6 +44,7 @@ class Connection(H11Protocol):
             self.connections.discard(stalest)
             stalest.transport.abort()
 
+    @override
     def handle_events(self) -> None:
         """Start the response timeout when a new request has arrived, for which uvicorn creates a new `cycle`."""
         before = self.cycle
@@ -49,11 +52,13 @@ class Connection(H11Protocol):
         if self.cycle is not before:
             self._abort_after(RESPONSE_TIMEOUT_S)
 
+    @override
     def on_response_complete(self) -> None:
         """Restart the timeout, for the client to read the response and send its next request."""
         self._abort_after(RESPONSE_TIMEOUT_S)
         super().on_response_complete()
 
+    @override
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the timeout."""
         if self._timer is not None:
@@ -77,6 +82,7 @@ class Server(uvicorn.Server):
             ws="none",
             log_config=None,
             access_log=False,
+            workers=1,  # Otherwise uvicorn parses `WEB_CONCURRENCY`, which is meant for another program.
             server_header=False,
             proxy_headers=False,  # A header must not override the scheme or the client's address.
             http=Connection,
@@ -88,10 +94,12 @@ class Server(uvicorn.Server):
         self._pending: dict[socket.socket, asyncio.Task[None]] = {}
 
     @contextmanager
+    @override
     def capture_signals(self) -> Iterator[None]:
         """Install no signal handlers."""
         yield
 
+    @override
     async def main_loop(self) -> None:
         """Update the header `Date` once a second. Uvicorn's own loop wakes ten times as often, to look for signals."""
         while not await self.on_tick(0):  # noqa: ASYNC110 - a timer, not a wait for a condition

@@ -1,6 +1,8 @@
 """Failure attribution, in simulated time: the events that are blamed when an exception ends a member."""
 
 import asyncio
+import builtins
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any
 
@@ -88,6 +90,18 @@ def test_an_event_is_found_where_its_delivery_was_not_passed_on(one: Any, make_w
         raise OSError(event.stream)
 
     worker.end_with(raised(write, taken[2].event))
+    one.advance(SECOND_US)
+
+    assert attempts(one) == {3: 1}
+
+
+def test_an_event_is_found_in_a_mapping_that_is_no_dict(one: Any, make_worker: Any) -> None:
+    add(one, *"abc")
+    worker = make_worker(one)
+    one.settle()
+    mapping = getattr(builtins, "frozendict", OrderedDict)
+
+    worker.end_with(raised(lambda _: 1 / 0, mapping(job=worker.take()[2])))
     one.advance(SECOND_US)
 
     assert attempts(one) == {3: 1}

@@ -119,7 +119,7 @@ def test_a_worker_does_not_keep_the_request_that_has_started_it(store):
         effects.__exit__(None)
 
 
-def test_a_workers_last_error_can_be_read_while_another_thread_adds_one():
+def test_a_workers_last_error_can_be_read_while_another_thread_drops_it():
     errors, error, writers = KeptErrors(originals=4), ValueError(), []
 
     class Key:
@@ -131,9 +131,8 @@ def test_a_workers_last_error_can_be_read_while_another_thread_adds_one():
                 writers[0].join(0.05)  # It must wait for the reader, so this times out.
             return id(self)
 
-    errors.put(Key(), KeyError())
-    errors.put(Key(), error)
-    writers.append(threading.Thread(target=errors.put, args=("new", OSError())))
+    errors.put(key := Key(), error)
+    writers.append(threading.Thread(target=errors.discard, args=[key]))
 
     assert errors.last() is error
     writers[0].join()

@@ -8,7 +8,6 @@ import pytest
 
 from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry
 from rewind_cluster.errors import DamagedError
-from rewind_cluster.feature_levels import COMPRESSION
 from rewind_node.storage.base.layout import U64, log_table
 from rewind_node.storage.engine import file_pages
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
@@ -206,7 +205,7 @@ def test_a_cut_or_altered_file_gives_only_its_own_bytes_or_is_left_to_lmdb(engin
 def stored_log(engine, random):
     """Return a store whose log has 400 indexes, with a few gaps and large entries."""
     store, index = Store(engine), 0
-    store.raise_format(COMPRESSION)
+    store.raise_format()
     store.set_compression(is_on=random.random() < 0.5)
     store.create_partition(1)
     while index < 400:

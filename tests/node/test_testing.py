@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 
 import psutil
 import pytest
@@ -137,3 +138,24 @@ def test_an_append_that_outlasts_the_failure_succeeds(
 def test_an_impossible_number_of_partitions_is_refused(partitions: int) -> None:
     with pytest.raises(ValueError, match="from 1 to 1024"):
         MemoryCluster(partitions=partitions)
+
+
+def test_a_restart_keeps_the_events_and_its_clients_go_on_with_new_leaders(fresh_memory, store):
+    store.append("s", PLACED)
+    before = fresh_memory._node
+
+    fresh_memory.restart()
+
+    assert (store.append("s", PLACED).version, fresh_memory._node is before) == (2, False)
+
+
+def test_events_expire_at_once_and_at_a_later_time(fresh_memory, store):
+    store.set_retention("default", max_events=2, max_age=timedelta(days=1))
+    store.append("s", [PLACED] * 3)
+    counts = []
+
+    for now in None, datetime.now(UTC) + timedelta(days=2):
+        fresh_memory.expire(now)
+        counts.append(len(list(store.read_all())))
+
+    assert counts == [2, 0]

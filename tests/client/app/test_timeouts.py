@@ -1,4 +1,4 @@
-"""Every public call that can wait ends at the client's timeout, while the cluster stands still.
+"""Every public call that can wait ends at the client's timeout, and every worker stops, while the cluster stands still.
 
 The calls must end while the cluster stands still, which is for less than the library's default timeout.
 """
@@ -13,8 +13,9 @@ from functools import partial
 from types import SimpleNamespace
 
 import pytest
-from app_examples.domain import Added, add, evolve, ring
+from app_examples.domain import Added, add, evolve
 from app_model.processes import AsyncProcess, Process, running_loop
+from waiting import until
 
 import rewind
 from rewind import Match, NewEvent, app
@@ -25,6 +26,7 @@ pytestmark = pytest.mark.slow
 
 TIMEOUT_S, STANDSTILL_S = 1, 9
 TIMEOUTS = rewind.Unavailable, rewind.DeadlineExceeded, rewind.OutcomeUnknown, app.BulkFailed
+WORKERS = "Projection", "Reactor", "Effects", "Timers", "Workers"
 EVENT = NewEvent("Added", b'{"n":1}')
 Named = make_dataclass("Named", [("person", int), ("name", str, "")])
 CODEC = Codec(Added | Named, tags={"person": "person"}, personal={Named: {"name": "person"}})
@@ -41,26 +43,14 @@ WAITING = {
     "Store.erase_fields": ["s", [1], ["n"]],
     "Store.truncate_stream": ["s", 1],
     "Store.reset_group": ["g", None],
+    "Store.group": (["g"], {"after": rewind.NOW}),
     "Store.subscribe": ([], {"after": rewind.NOW}),
     "Store.subscribe_stream": ["s", rewind.NOW],
     **{f"Store.{each}": [] for each in ["contexts", "deletions", "groups", "marks", "read_all", "status", "streams"]},
+    **{f"Store.{each}": ["other"] for each in ("create_context", "delete_context", "with_context", "mark")},
+    **{f"Store.{each}": ["s"] for each in ("delete_stream", "read", "version")},
     **{
-        f"Store.{each}": ["other"]
-        for each in [
-            "create_context",
-            "delete_context",
-            "delete_group",
-            "delete_stream",
-            "discard_parked",
-            "group",
-            "group_status",
-            "mark",
-            "parked",
-            "read",
-            "replay_parked",
-            "version",
-            "with_context",
-        ]
+        f"Store.{each}": ["g"] for each in ("delete_group", "discard_parked", "group_status", "parked", "replay_parked")
     },
     "Commands.start": ["s", [Added(1)]],
     "Commands.load": ["s"],
@@ -71,7 +61,7 @@ WAITING = {
     "Commands.forget": ["person:1"],
     "Projection.wait_for": lambda own: [own.token],
     "Timers.fire_due": [datetime.now(UTC)],
-    **{f"Projection.{each}": [] for each in ["catch_up", "changes", "lag", "rebuild"]},
+    **{f"Projection.{each}": [] for each in ["catch_up", "changes", "lag"]},
     **{f"{worker}.{each}": [] for worker in ("Reactor", "Effects") for each in ("catch_up", "lag")},
     **{each: [] for each in ["Timers.lag", "Timers.pending", "Workers.lags"]},
 }
@@ -79,14 +69,15 @@ OTHERS = {
     "it waits for new events or for a stop": "Subscription.poll Group.poll Projection.run Reactor.run Effects.run "
     "Timers.run Workers.run",
     "it waits only for earlier calls, and raises nothing": "Store.close Subscription.close Group.close",
-    "it asks no node": "Store.partition_of Commands.now Projection.stop Reactor.stop Effects.stop Timers.stop "
-    "Workers.stop Delivery.ack Delivery.nack Delivery.park has_reached metadata sqlite django_atomic",
+    "it asks no node": "Store.partition_of Commands.now Projection.rebuild Projection.stop Reactor.stop "
+    "Effects.stop Timers.stop Workers.stop "
+    "Delivery.ack Delivery.nack Delivery.park has_reached metadata sqlite django_atomic",
     "it is a part of `connect`": "Store.open_context",
 }
 
 
 def public(name):
-    return getattr(rewind, name, None) or getattr(app, name)
+    return getattr(rewind if name in rewind.__all__ else app, name)
 
 
 def test_each_public_call_is_listed():
@@ -109,17 +100,17 @@ def objects_of(process):
     store, kind = process.store, process.kind
     commands = kind("Commands")(store, CODEC, list, evolve)
     workers = {
-        "Projection": kind("Projection")(store, "p", CODEC, Memory(dict), print),
-        "Reactor": kind("Reactor")(commands, "r", CODEC, lambda *_: {}, after=None),
-        "Effects": kind("Effects")(store, "e", CODEC, print, after=None),
-        "Timers": kind("Timers")(commands, {"t": ring}, prefix=""),
+        "Projection": kind("Projection")(store, "p", CODEC, Memory(dict), lambda *_: None),
+        "Reactor": kind("Reactor")(commands, "r", CODEC, lambda *_: {"target": add(1)}, prefix="s", after=None),
+        "Effects": kind("Effects")(store, "e", CODEC, lambda *_: None, after=None),
+        "Timers": kind("Timers")(commands, {"t": lambda *_: [Added(2)]}, prefix=""),
     }
     return SimpleNamespace(Store=store, Commands=commands, Workers=kind("Workers")(*workers.values()), **workers)
 
 
 async def finish_async(result):
-    while inspect.isawaitable(result):
-        result = await result
+    for _ in range(2):  # `submit` gives a future.
+        result = await result if inspect.isawaitable(result) else result
     return await anext(result) if isinstance(result, AsyncIterator) else result
 
 
@@ -163,3 +154,31 @@ def test_each_call_ends_at_the_clients_timeout(has_asyncio):
 
     results = {name: each.exception() if each in ended else "no end" for name, each in calls.items()}
     assert {name: each for name, each in results.items() if not isinstance(each, TIMEOUTS)} == {}
+
+
+@pytest.mark.parametrize("has_asyncio", [False, True])
+def test_each_worker_stops_while_it_starts_and_with_a_backlog_whatever_the_clients_timeout(has_asyncio):
+    with ExitStack() as stack:
+        threads = stack.enter_context(ThreadPoolExecutor(2 * len(WORKERS)))
+        cluster, loop = stack.enter_context(MemoryCluster(partitions=2)), stack.enter_context(running_loop())
+        process = AsyncProcess(cluster.url, loop, timeout=3600) if has_asyncio else Process(cluster.url, timeout=3600)
+        stack.callback(process.call, process.store.close, TIMEOUT_S)
+        due = NewEvent("$timers", b'{"t":"2020-01-01T00:00:00Z"}')
+        for number in range(300):
+            process.call(process.store.append, f"s{number}", [due, EVENT])
+        busy, starting = ([getattr(process.call(objects_of, process), each) for each in WORKERS] for _ in range(2))
+        runs = [threads.submit(process.call, each.run) for each in busy]
+        until(lambda: process.call(process.store.version, "target"))
+
+        with cluster._turn_lock:
+            runs += [threads.submit(process.call, each.run) for each in starting]
+            until(lambda: all(any(each.is_started for each in runners_of(worker)) for worker in starting))
+            for each in *busy, *starting:
+                each.stop()
+            until(lambda: all(each.done() for each in runs))
+
+    assert [each.exception() for each in runs] == [None] * len(runs)
+
+
+def runners_of(worker):
+    return getattr(worker, "_runners", None) or [worker._runner]

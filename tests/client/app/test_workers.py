@@ -27,6 +27,7 @@ from rewind.app import (
     Timers,
     Workers,
     settle,
+    workers,
 )
 
 HOUR, NONE = timedelta(hours=1), timedelta(0)
@@ -202,3 +203,29 @@ def test_workers_of_asyncio_run_until_a_stop_or_a_cancellation(url):
                 Workers(*workers)
 
     asyncio.run(run())
+
+
+def test_a_new_group_gets_what_an_earlier_worker_writes_at_once(store, monkeypatch):
+    commands, mailed, start = commands_on(store), [], workers.start_thread
+    commands.start("s", [Timer.after("t", NONE)])
+    effects = Effects(store, "mail", CODEC, lambda value, *_: mailed.append(value.name), after=rewind.NOW)
+
+    def start_after_the_timer(worker, **options):
+        until(lambda: worker is not effects or store.version("s") > 1)
+        start(worker, **options)
+
+    monkeypatch.setattr(workers, "start_thread", start_after_the_timer)
+    with Workers(Timers(commands, {"t": ring}, prefix="s"), effects):
+        until(lambda: effects.lag() == NONE)
+
+    assert mailed == ["t"]
+
+
+def test_two_workers_with_one_name_are_refused_unless_they_are_copies(store):
+    def named_mail(perform):
+        return Effects(store, "mail", CODEC, perform, after=None)
+
+    with pytest.raises(InvalidArgument, match="share the name 'mail'"), Workers(named_mail(ignore), named_mail(refuse)):
+        pass
+    with Workers(named_mail(ignore), named_mail(ignore)) as copies:
+        assert copies.is_running

@@ -185,3 +185,21 @@ def test_a_cancelled_search_for_silent_partitions_leaves_no_errors_for_asyncio_t
         asyncio.run(run(cluster))
 
     assert unhandled == []
+
+
+def test_each_context_has_its_own_figure_and_one_that_is_unknown_hides_no_other(memory, store, url):
+    address = free()
+
+    async def fail(_):
+        raise OSError
+
+    with rewind.connect(memory.url) as default:
+        views = view(store), view(default)
+        views[0]._runner.lag = fail
+        with Workers(*views, listen=address):
+            (family,) = text_string_to_metric_families(get(address, "/metrics")[1])
+
+    assert [(each.labels, each.value > 1e9) for each in family.samples] == [
+        ({"context": url.rpartition("/")[2], "worker": "view"}, True),
+        ({"worker": "view"}, False),
+    ]

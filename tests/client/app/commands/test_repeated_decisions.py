@@ -3,6 +3,8 @@
 import asyncio
 from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import partial
+from itertools import islice
 
 import pytest
 from app_examples.domain import CODEC, Added, RefusedError, append, commands_on, evolve
@@ -89,3 +91,32 @@ def test_an_iterator_within_one_event_is_refused_too(store):
 
     with pytest.raises(InvalidArgument, match="give it a list"):
         commands.execute("{k}s", losing_a_race(store, lambda _: [Ordered(list(lines))]))
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda prices: lambda _: [Added(sum(prices))],
+        lambda prices: partial(lambda _, form: [Added(sum(form["prices"]))], form={"prices": prices}),
+        lambda prices: lambda _, bill=Ordered(prices): [Added(n) for n in islice(bill.lines, 1)],  # noqa: B008
+    ],
+    ids=["sum", "key", "field"],
+)
+def test_an_iterator_is_found_wherever_decide_holds_it(store, make):
+    with pytest.raises(InvalidArgument, match="give it a list"):
+        commands_on(store).execute("{k}s", losing_a_race(store, make(iter([1, 2]))))
+
+    assert numbers(store) == [0]
+
+
+@pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
+def test_a_decision_may_depend_on_the_clock_and_never_gets_an_earlier_state_again(store, run, call):
+    states = []
+
+    def bid(state):
+        states.append(state)
+        return [] if states[1:] else [Added(1)]  # The auction closes during the race.
+
+    run(call, losing_a_race(store, bid))
+
+    assert (states, numbers(store)) == ([[], [Added(0)]], [0])

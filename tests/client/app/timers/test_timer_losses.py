@@ -159,3 +159,30 @@ def test_the_search_for_timers_reads_one_event_or_none(store, monkeypatch, befor
     store.truncate_stream("s", before=before)
 
     assert [event.version for event in received] == versions
+
+
+def test_an_overdue_timer_that_cannot_fire_is_no_longer_renewed_and_frees_its_stream(memory, store, retain):
+    retain(max_events=20)
+    commands = commands_on(store)
+    commands.start("{k}s", [Added(1), Timer.after("t", timedelta(0))])
+    exists = []
+
+    for _ in range(5):
+        append(store, "{k}other", *range(11))
+        Timers(commands, {}, prefix="").fire_due(datetime(2000, 1, 1, tzinfo=UTC))
+        memory.expire()
+        exists.append(bool(store.version("{k}s")))
+
+    assert (exists[:2], exists[-1]) == ([True, True], False)
+    assert commands.start("{k}s", [Added(2)]).state == [Added(2)]
+
+
+def test_the_workers_of_two_contexts_can_share_an_index(store, url, tmp_path):
+    other = store.with_context(store.create_context(f"{url.rpartition('/')[2]}-2").name)
+    workers = [Timers(commands_on(each), {"t": ring}, tmp_path / "index", prefix="") for each in (store, other)]
+    commands_on(store).start("first", [Timer("t", AT)])
+    commands_on(other).start("second", [Timer("t", AT)])
+
+    pending = [[each.stream for each in worker.pending()] for worker in workers * 2]
+
+    assert (pending, [each.fire_due(AT) for each in workers]) == ([["first"], ["second"]] * 2, [1, 1])

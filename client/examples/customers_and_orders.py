@@ -1,7 +1,7 @@
 """A read model that joins two kinds of streams: revenue by country, from customers and their orders.
 
 An order counts for the country in which its customer lived when it was placed. Customers and orders are in different
-partitions, so only `ordered=True` delivers each order after the customer's registration, and between the right moves.
+partitions, so only the total order delivers each order after the customer's registration, and between the right moves.
 
     python client/examples/customers_and_orders.py
     python client/examples/customers_and_orders.py --unordered    # wrong totals, and orders of unknown customers
@@ -54,7 +54,7 @@ def main(arguments: list[str] | None = None) -> None:
     """Write the history unless it exists, and print the read model."""
     parser = argparse.ArgumentParser(description="Print the revenue by country.")
     parser.add_argument("--servers", default="127.0.0.1:7070", help="addresses of nodes, separated by commas")
-    parser.add_argument("--unordered", action="store_true", help="read without ordered=True, to see what goes wrong")
+    parser.add_argument("--unordered", action="store_true", help="read with ordered=False, to see what goes wrong")
     options = parser.parse_args(arguments)
 
     with rewind.connect(options.servers) as cluster:

@@ -81,7 +81,9 @@ def timed(node: LocalNode, action: Callable[[], object]) -> Times:
 
 def replays(node: LocalNode, stores: list[rewind.Store], rounds: int) -> list[Times]:
     """Return the median times of reading each store's events."""
-    samples = [[timed(node, partial(deque, store.read_all(), 0)) for store in stores] for _ in range(rounds)]
+    samples = [
+        [timed(node, partial(deque, store.read_all(ordered=False), 0)) for store in stores] for _ in range(rounds)
+    ]
     return [tuple(map(statistics.median, zip(*own, strict=True))) for own in zip(*samples, strict=True)]
 
 

@@ -175,7 +175,7 @@ class Operations:
     def _check_events(self) -> None:
         filled, steady = self._filled, len(self._cluster.writer.latencies_s)
         count = version_sum = 0
-        for event in self._store.read_all():
+        for event in self._store.read_all(ordered=False):
             if event.stream[0] == "o":
                 count, version_sum = count + 1, version_sum + event.version
         if (count, version_sum) != (filled.events, filled.version_sum):

@@ -131,7 +131,16 @@ def test_a_push_that_logs_failures_goes_on(node):
         threading.Thread(target=server.serve_forever).start()
         stack.callback(server.shutdown)
         check_service(
-            [*REWIND, "--servers", node.servers, "group", "push", "mailer", f"http://127.0.0.1:{server.server_port}/"],
+            [
+                *REWIND,
+                "--servers",
+                node.servers,
+                "group",
+                "push",
+                "mailer",
+                f"http://127.0.0.1:{server.server_port}/",
+                "--after=start",
+            ],
             lambda name: append(node, f"push {name}") or (lambda: f"push {name}" in str(bodies)),
         )
 

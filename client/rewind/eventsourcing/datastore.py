@@ -98,7 +98,7 @@ class RewindDatastore:
 
 def _is_ordered(store: Store) -> bool:
     try:
-        store.read_all(reverse=True, limit=0)  # only an ordered context allows this; it sends no request
+        store.read_all(reverse=True, limit=0, ordered=False)  # Only an ordered context allows it. It sends nothing.
     except errors.InvalidArgument:
         return False
     return True

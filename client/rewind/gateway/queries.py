@@ -53,6 +53,7 @@ class Query:
 
     def __init__(self, query_string: bytes, known: Collection[str]) -> None:
         self.timeout_s: float | None = None  # for an append that must end sooner than others
+        self.reports_repetition = False  # whether an append's answer says that an earlier request has written it
         try:
             text = query_string.decode()
             self._values = parse_qs(text, keep_blank_values=True, errors="strict") if text else {}

@@ -23,8 +23,8 @@ export type Handler<E extends AnyEvent = AnyEvent> = (event: RecordedEvent<E>, d
 
 /** All workers of a group need the same filter: what one leaves out is skipped for the whole group. */
 export interface ConsumeOptions extends Pick<Filter, "types" | "prefix" | "skipExpired"> {
-  /** Where a new group begins: after a checkpoint or a time, or `"now"`, which is its first poll. The default is the start. */
-  after?: string | Date | undefined;
+  /** Where a new group begins: `"now"`, which is its first poll, `"start"`, or after a checkpoint or a time. */
+  after: string | Date;
   /** How many handlers run at once, each on another stream. The default is 1. */
   concurrency?: number | undefined;
   /** After so many failures an event is parked. The default is 5. */
@@ -82,6 +82,9 @@ export class Consumer {
     private readonly handler: Handler,
     options: ConsumeOptions,
   ) {
+    if ((options?.after ?? "") === "") {
+      throw new InvalidArgument('give after: "now" for a new group to get only new events, or "start" for all of them');
+    }
     const { concurrency = 1, retryAfter = 1000, lease = 30_000, handlerTimeout = 600_000, signal, ...others } = options;
     if (!Number.isInteger(concurrency) || concurrency < 1) throw new InvalidArgument("concurrency must be 1 or more");
     if (typeof handler !== "function") throw new InvalidArgument("the handler is not a function");

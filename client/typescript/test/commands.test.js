@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { covers, DeadlineExceeded, InvalidArgument, RewindError, WrongExpectedVersion } from "rewind-eventstore";
-import { all, event, rejects, store, sum, unique } from "./support.js";
+import { all, event, rejects, store, sum, unique, withFirstWrite } from "./support.js";
 
 const add = { ...sum, decide: () => [event()] };
 
@@ -16,7 +16,7 @@ test("expected refuses an outdated form, but neither its repetition nor a change
   }
   for (const expected of ["1", "any", null, -1, Number.NaN])
     await rejects(store.handle(stream, { ...add, expected }), InvalidArgument);
-  assert.deepEqual(await store.handle(stream, { ...add, expected: 0, id: "a" }), first);
+  assert.deepEqual(await store.handle(stream, { ...add, expected: 0, id: "a" }), { ...first, isRepeated: true });
   const rivals = [1, 2].map((expected) =>
     store.handle(stream, { ...add, expected }).then(
       (each) => each.version,
@@ -24,6 +24,40 @@ test("expected refuses an outdated form, but neither its repetition nor a change
     ),
   );
   assert.deepEqual((await Promise.all(rivals)).sort(), [3, "WrongExpectedVersion"]);
+});
+
+test("of two calls with one id that overlap, only one is no repetition", async () => {
+  const [stream, id] = [unique(), "a"];
+  let inner;
+  const decide = async () => {
+    inner = await store.handle(stream, { ...add, id });
+    return [event()];
+  };
+
+  const outer = await store.handle(stream, { ...add, id, decide });
+
+  assert.deepEqual([inner.isRepeated, outer], [false, { ...inner, isRepeated: true }]);
+});
+
+test("a call whose first answer is lost is no repetition", async (t) => {
+  const { faulty } = await withFirstWrite(t, "lose answer");
+
+  assert.equal((await faulty.handle(unique(), { ...add, id: "a" })).isRepeated, false);
+});
+
+test("a command's metadata is on each event, below the event's own", async () => {
+  const [stream, decide] = [unique(), () => [event(), { ...event(), metadata: { user: "own", more: 1 } }]];
+
+  await store.handle(stream, { ...sum, decide, metadata: { correlation_id: "c", user: "u" } });
+
+  assert.deepEqual(
+    (await all(store.read(stream))).map((each) => each.metadata),
+    [
+      { correlation_id: "c", user: "u" },
+      { correlation_id: "c", user: "own", more: 1 },
+    ],
+  );
+  await rejects(store.handle(stream, { ...add, metadata: "c" }), InvalidArgument, /must be an object/);
 });
 
 test("an outcome's token covers its version, also without events", async () => {

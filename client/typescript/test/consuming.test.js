@@ -22,7 +22,8 @@ async function groupOf(t, streams, length, choose = () => {}, onError = () => {}
   });
   const worker = open({ urls, onError: (error) => onError(errors.push(error)) });
   t.after(() => stop.abort());
-  const consume = (handler, options) => worker.consume(group, handler, { prefix, signal: stop.signal, ...options });
+  const consume = (handler, options) =>
+    worker.consume(group, handler, { after: "start", prefix, signal: stop.signal, ...options });
   return { consume, stop, answers, errors };
 }
 
@@ -235,7 +236,9 @@ test("an abort ends a waiting poll, and wrong options are thrown", async (t) => 
     await rejects(consume(assert.fail, wrong), InvalidArgument);
   }
   await consume(assert.fail);
-  await rejects(store.consume("group", assert.fail, { tags: ["a"] }), InvalidArgument, /tag/);
+  await rejects(store.consume("group", assert.fail, { after: "now", tags: ["a"] }), InvalidArgument, /tag/);
+  for (const options of [undefined, {}, { after: null }])
+    await rejects(store.consume("group", assert.fail, options), InvalidArgument, /give after: "now"/);
 });
 
 test("an answer that does not get through frees its slot, and is still sent before consume returns", async (t) => {
@@ -248,6 +251,7 @@ test("an answer that does not get through frees its slot, and is still sent befo
   });
 
   await onFetch({ timeout: 50 }).consume("g", () => receipts.length || stop.abort(), {
+    after: "start",
     signal: stop.signal,
   });
 
@@ -268,7 +272,7 @@ test("without an extension, a handler goes on only while the gateway accepts its
     return ended.promise;
   };
 
-  await onFetch().consume("g", handler, { lease: 3000, concurrency: 3, signal: stop.signal });
+  await onFetch().consume("g", handler, { after: "start", lease: 3000, concurrency: 3, signal: stop.signal });
 
   assert.deepEqual([aborted, acked], [["lost", "short"], ["kept"]]);
 });

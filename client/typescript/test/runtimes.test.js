@@ -16,7 +16,7 @@ test("no request may be cached by Next.js, which gets back what it throws to sto
   await assert.rejects(store.erase("s", "all", { expected: "any" }), thrown);
   await assert.rejects(store.version("s"), thrown);
   await assert.rejects(all(store.subscribe()), thrown);
-  await assert.rejects(store.consume("g", assert.fail), thrown);
+  await assert.rejects(store.consume("g", assert.fail, { after: "start" }), thrown);
 
   assert.deepEqual(
     fetched.mock.calls.map((call) => call.arguments[1].next.revalidate),
@@ -97,7 +97,11 @@ test("after a proxy's 404 all calls go to the next gateway, except a write that 
   await rejects(fresh().append(stream, [event(1)], { expected: "any" }), OutcomeUnknown);
   await fresh().append(stream, [event(2)], { expected: 0 });
   for await (const page of fresh().subscribe({ stream })) if (page.events.length) break;
-  await fresh().consume(stream.slice(1, -1), () => stop.abort(), { prefix: stream, signal: stop.signal });
+  await fresh().consume(stream.slice(1, -1), () => stop.abort(), {
+    after: "start",
+    prefix: stream,
+    signal: stop.signal,
+  });
 
   assert.deepEqual(await stored(stream), [2]);
 });
@@ -107,7 +111,7 @@ test("a 404 from all URLs is thrown only if none has ever worked", async (t) => 
   t.mock.method(globalThis, "fetch", async () => Response.json({ version: 7 }, { status: statuses.shift() }));
   const fresh = onFetch();
 
-  await rejects(fresh.consume("g", assert.fail), Unavailable, /404/);
+  await rejects(fresh.consume("g", assert.fail, { after: "start" }), Unavailable, /404/);
   await rejects(all(fresh.subscribe()), Unavailable, /404/);
 
   assert.deepEqual([await fresh.version("s"), await fresh.version("s"), statuses], [7, 7, []]);

@@ -48,6 +48,12 @@ await store.handle("order-1", {
   decide: () => [],
 });
 
-await connect({ urls: [] }).consume("mailer", async (event, { attempt, signal }) => {
-  if (!event.erased) is<[string, number, AbortSignal]>([event.data.address, attempt, signal]);
-});
+await connect({ urls: [] }).consume(
+  "mailer",
+  async (event, { attempt, signal }) => {
+    if (!event.erased) is<[string, number, AbortSignal]>([event.data.address, attempt, signal]);
+  },
+  { after: "now" },
+);
+// @ts-expect-error - `after` is required.
+await connect({ urls: [] }).consume("mailer", () => {}, {});

@@ -228,7 +228,7 @@ test("a host name that the gateway does not serve is refused at once", async (t)
 
   await rejects(misnamed.append("s", [event()], { expected: "any" }), rewind.BadRequest, /--credentials/);
   await rejects(all(misnamed.subscribe({ signal })), rewind.BadRequest);
-  await rejects(misnamed.consume("group", assert.fail, { signal }), rewind.BadRequest);
+  await rejects(misnamed.consume("group", assert.fail, { after: "start", signal }), rewind.BadRequest);
 });
 
 test("in Deno a body is a stream, which its fetch cannot send again by itself", async (t) => {

@@ -25,7 +25,7 @@ def test_commands_that_can_never_work_again_exit_and_a_restarted_gateway_serves(
         with rewind.connect(cluster.servers, timeout=WAIT_S) as store:
             idle = store.with_context(store.create_context("idle").name)
             url = f"http://127.0.0.1:{service.getsockname()[1]}"
-            push = start(*words, "--context", "idle", "group", "push", "g", url)
+            push = start(*words, "--context", "idle", "group", "push", "g", url, "--after=start")
             until(lambda: idle.groups() and caller.get("/readyz").status == 200, "both have reached the cluster")
         cluster_id = cluster.status_of(node)["cluster_id"]
 

@@ -239,7 +239,9 @@ def test_the_command_takes_a_timeout_for_answers(memory, context, store, service
     append_numbers(store, [0])
 
     words = ("--timeout", "0.1", "--max-attempts", "1", "--skip-expired")
-    start("--servers", memory.url, "--context", context, "group", "push", "mailer", service.url, *words)
+    start(
+        "--servers", memory.url, "--context", context, "group", "push", "mailer", "--after=start", service.url, *words
+    )
     wait_until_settled(store)
 
     assert parked(store) == {0: "the service timed out: no answer in 0.1 s; if it needs longer, raise --timeout"}
@@ -254,7 +256,7 @@ def test_the_command_filters_authorizes_and_finishes_its_request_at_sigterm(
     for stream, kind in (("a", "Other"), ("b", "A"), ("a", "A")):
         store.append(stream, NewEvent(kind, b"1"))
     monkeypatch.setenv("REWIND_PUSH_AUTHORIZATION", "Bearer dummy")
-    words = ("group", "push", "mailer", service.url, "--types", "A,B", "--prefix", "a", "--base64")
+    words = ("group", "push", "mailer", "--after=start", service.url, "--types", "A,B", "--prefix", "a", "--base64")
     program = start("--servers", memory.url, "--context", context, *words)
     until(lambda: bool(service.requests), "the event is posted")
 
@@ -271,7 +273,9 @@ def test_the_command_filters_authorizes_and_finishes_its_request_at_sigterm(
 
 @pytest.mark.slow
 def test_the_command_ends_with_an_error_when_its_context_is_deleted(memory, context, store, service, start):
-    program = start("--servers", memory.url, "--context", context, "group", "push", "mailer", service.url)
+    program = start(
+        "--servers", memory.url, "--context", context, "group", "push", "mailer", "--after=start", service.url
+    )
     until(lambda: bool(store.groups()), "it has joined")
 
     store.delete_context(context)
@@ -296,6 +300,12 @@ def test_a_bad_url_or_authorization_is_a_usage_error_that_quotes_no_secret(
 ):
     monkeypatch.setenv("REWIND_PUSH_AUTHORIZATION", authorization)
 
-    output = command("--servers", memory.url, "group", "push", "mailer", url)
+    output = command("--servers", memory.url, "group", "push", "mailer", url, "--after=now")
 
     assert (output.code, cause in output.err, "dummy" in output.err) == (2, True, False)
+
+
+def test_it_must_be_given_where_a_new_group_starts(memory):
+    output = command("--servers", memory.url, "group", "push", "mailer", "http://127.0.0.1:1/")
+
+    assert (output.code, "--after" in output.err) == (2, True)

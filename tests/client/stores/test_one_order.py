@@ -238,3 +238,15 @@ def test_no_cut_is_sent_without_the_new_arguments_or_for_one_partition(connect, 
 
         assert len(read_all(shell, **options)) == len(shell.take(shell.call("subscribe", **options), 1)) == 1
         assert len(read_all(shell, consistency="any", **options)) == 1
+
+
+def test_a_read_is_ordered_by_default_unless_any_replica_may_answer(fresh_memory):
+    with rewind.connect(fresh_memory.url) as store:
+        written = [store.append(f"s{number % 7}", rewind.NewEvent("T", b"")).timestamp for number in range(30)]
+
+        def stamps(**options):
+            return [event.timestamp for event in store.read_all(**options)]
+
+        assert (stamps(), stamps(reverse=True), stamps(limit=9)) == (written, written[::-1], written[:9])
+        for options in {"ordered": False}, {"consistency": "any"}:
+            assert stamps(**options) != written == sorted(stamps(**options))

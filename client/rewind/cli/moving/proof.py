@@ -60,7 +60,7 @@ class Proof:
 
     async def read_back(self) -> None:
         """Add the events that Rewind has stored since the last call."""
-        reader = self._store.read_all(after=self.checkpoint, timeout=GIVE_UP_S)
+        reader = self._store.read_all(after=self.checkpoint, ordered=False, timeout=GIVE_UP_S)
         async for event in reader:
             # A stream that was deleted on both sides has left a tombstone.
             if event.stream in self.streams or (self._is_exclusive and not event.is_tombstone):

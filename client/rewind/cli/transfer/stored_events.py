@@ -48,7 +48,7 @@ class StoredEvents:
     async def _read_ahead_to(self, key: StreamVersion) -> Event | None:
         """Read ahead to an event. Return None if the context ends or the buffer fills before it is found."""
         if self._context is None:
-            self._context = self._store.read_all(timeout=self._timeout_s, skip_expired=True)
+            self._context = self._store.read_all(ordered=False, timeout=self._timeout_s, skip_expired=True)
         context = self._context
         while key not in self._buffer and self._reads_ahead:
             event = await self._with_retries(lambda: anext(context, None))

@@ -4,8 +4,8 @@ A *cut* is a timestamp at or below which no partition stamps further events; see
 delivers events up to its *watermark*, the timestamp up to which those of all partitions have arrived.
 
 Chunks are fetched in rounds. A round asks every partition whose buffer runs low, which always includes the one that the
-merge waits for. When it is complete, the watermark rises to the lowest partition's progress, and the next round is
-fetched while the events below it are consumed. So the read holds the chunks of about two rounds.
+merge waits for. When it is complete, the watermark rises to the lowest partition's progress, and the next round
+begins while the events below it are consumed. So the read holds the chunks of one round, and those in flight.
 
 A *row*, the events that were stored together, can have 8 MiB. Nodes withhold one that exceeds its partition's share of
 the buffer, and report where it begins. It is fetched only when the merge has reached it.
@@ -14,6 +14,7 @@ the buffer, and report where it begins. It is fetched only when the merge has re
 from collections import deque
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
+from math import ceil, sqrt
 
 from rewind.core.base.expiry import check_overtaken
 from rewind.core.base.request_types import FRESH, ContextRange, ReadConsistency, read_range
@@ -21,7 +22,7 @@ from rewind.core.base.requests import Request
 from rewind.core.base.rows import EventList, Filter
 from rewind.core.order.cuts import CutRequest, CutResult
 from rewind.core.order.merge import Merge
-from rewind.core.reading.reads import PREFETCHED_ROW_BYTES_MAX, RANGE_BYTES_TARGET, RANGE_EVENTS_MAX, SHARE_EVENTS_MIN
+from rewind.core.reading.reads import PREFETCHED_ROW_BYTES_MAX, RANGE_BYTES_TARGET, RANGE_EVENTS_MAX
 from rewind.core.reading.rereader import Rereader
 from rewind.core.reading.seek import Seek, SeekResult, positions_and_low_watermarks
 from rewind.errors import InvalidArgument, ProtocolError
@@ -33,11 +34,11 @@ from rewind_cluster.names import CONTROL
 # A round reads this much of each partition, because smaller chunks make a read noticeably slower.
 PARTITION_BYTES = 256 * 1024
 BUFFER_BYTES_MIN = 4 * 1024 * 1024  # A round reads at least as much as an unordered read has in flight.
-BUFFER_BYTES_MAX = 16 * 1024 * 1024  # Up to 64 partitions get their full share of a round.
+BUFFER_BYTES_MAX = 12 * 1024 * 1024  # Up to 48 partitions get their full share of a round.
 # Even with very many partitions chunks are this large, because a smaller one costs more than its events.
-CHUNK_BYTES_MIN = 64 * 1024
+CHUNK_BYTES_MIN = 48 * 1024
 ROW_BYTES_MIN = 128 * 1024  # Only a large append makes a larger row, because writers end a run at 64 KiB.
-REQUESTS_MAX = 16  # This many requests in flight keep all nodes busy.
+REQUESTS_MAX = 64  # A node answers many small requests in one turn, so they cost less if they come together.
 
 
 @dataclass(slots=True)
@@ -188,11 +189,12 @@ class OrderedRead:
     def _start(self, cut: CutResult) -> None:
         starts = cut.starts or self._starts
         self._merge = Merge(starts, reverse=self._reverse, limit=self._limit)
-        # With `limit`, a partition is first asked for a quarter more than its share, and then for ever more.
+        # With `limit`, a partition is first asked for its share and a margin for chance, and then for ever more.
         share = RANGE_EVENTS_MAX
         if self._limit is not None:
             sharing = sum(start < cut.ends[number] for number, start in starts.items()) or 1
-            share = min(share, SHARE_EVENTS_MIN + self._limit * 5 // (4 * sharing))
+            mean = self._limit / sharing
+            share = min(share, ceil(mean * 5 / 4 + 3 * sqrt(mean)) or 1)
         for number, start in starts.items():
             end = max(start, cut.ends[number])
             through, bound = (end, TIMESTAMP_MAX) if self._reverse else (start, 0)

@@ -23,7 +23,7 @@ def test_loads_that_wait_for_a_fold_make_none_of_their_own(store):
 
     with ThreadPoolExecutor() as pool:
         loads = [pool.submit(commands.load, "s") for _ in range(4)]
-        until(lambda: (lock := commands._executor._cache._locks.get("s")) and lock().waiters == 3)
+        until(lambda: (lock := commands._executor._cache._locks.get("s")) and len(lock().waiters) == 3)
         may_fold.set()
 
     assert ([each.result().state for each in loads], len(folded)) == ([45] * 4, 10)

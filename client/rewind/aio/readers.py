@@ -1,4 +1,4 @@
-"""The readers of the asyncio store: the async versions of `rewind.blocking.readers`.
+"""The readers of the asyncio client: the async versions of `rewind.blocking.readers`.
 
 A reader sends the requests that its `read` or `listing` asks for, and passes the replies back. That object from
 `rewind.core` does no I/O, and keeps the position.

@@ -1,4 +1,4 @@
-"""The readers of the blocking store: iterators that prefetch the next chunk while one is consumed.
+"""The readers of the blocking client: iterators that prefetch the next chunk while one is consumed.
 
 A reader sends the requests that its `read` or `listing` asks for, and passes the replies back. That object from
 `rewind.core` does no I/O, and keeps the position.

@@ -1,4 +1,4 @@
-"""The blocking subscription: an iterator over a buffer of events, which the store's I/O thread fills."""
+"""The blocking subscription: an iterator over a buffer of events, which the client's I/O thread fills."""
 
 import weakref
 from collections.abc import Iterator
@@ -22,8 +22,8 @@ class Subscription(Iterator[Event]):
     Use it as a context manager, or `close` it. Events of one partition come in order, those of several as they arrive
     or, with `ordered`, in the total order. It retries after every error except `ContextNotFound`, `InvalidArgument`,
     `TooLarge`, `AccessDenied`, `EventsDeleted`, `ProtocolError` (which includes `EventsLost`), the subscription limit
-    (`Overloaded`), and `Closed` from its store. It logs failures that persist. `Store.subscribe_stream` returns one for
-    a single stream.
+    (`Overloaded`), and `Closed` from its client. It logs failures that persist. `Store.subscribe_stream` returns one
+    for a single stream.
 
     Every ten seconds it checks its replica, and moves to another if that is over two seconds behind the leader. If no
     replica can serve it for ten seconds, it logs a WARNING on `rewind.client`; an ordered subscription names the
@@ -77,7 +77,7 @@ class Subscription(Iterator[Event]):
     def poll(self, max_events: int = 100, timeout: float | None = None) -> list[Event]:
         """Return the events that have arrived, `max_events` at most; wait for the first, never for more.
 
-        `timeout`: seconds to wait, 0 for not at all, by default the store's. The list is empty if no event came in
+        `timeout`: seconds to wait, 0 for not at all, by default the client's. The list is empty if no event came in
         time, or if the subscription is closed meanwhile. `checkpoint` then covers exactly the events returned so far,
         and those that the filter has skipped, so it can advance even if the list is empty.
 

@@ -1,1 +1,1 @@
-"""The logic of each method of a store, written once for the blocking store and the asyncio store."""
+"""The logic of each method of a client, written once for the blocking client and the asyncio client."""

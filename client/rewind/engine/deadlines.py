@@ -1,4 +1,4 @@
-"""The deadlines of threads that wait for a blocking store.
+"""The deadlines of threads that wait for a blocking client.
 
 The I/O thread normally completes each call by its deadline, with the most precise error. But it can be stuck in a
 callback, or in a log handler whose lock the caller holds. So each caller also watches its own deadline, and gives up
@@ -23,7 +23,7 @@ from rewind_cluster.util.interruptible import InterruptibleFuture
 
 # Callers wait this long past a deadline, because on a busy machine the I/O thread can be tenths of a second late.
 GRACE_US = 750_000
-STUCK = "the store's I/O thread does not respond: does a callback or a log handler block it?"
+STUCK = "the client's I/O thread does not respond: does a callback or a log handler block it?"
 
 logger = logging.getLogger("rewind.client")
 

@@ -1,4 +1,4 @@
-"""Retry deduplication: how a store recognises the retry of an append whose outcome is unknown.
+"""Retry deduplication: how a client recognises the retry of an append whose outcome is unknown.
 
 An event without an ID gets a new one for each append, so that one object can be appended many times. Only a retry
 reuses the IDs of the first attempt. An append is a retry if it has the same event objects, streams and `expected`, and
@@ -22,7 +22,7 @@ from rewind.events import NewEvent
 from rewind_cluster.util.interruptible import reentrant_lock
 
 RETRY_WINDOW_S = 60.0  # longer than programs wait to retry; later, a reused constant may mean a new event
-ATTEMPTS_MAX = 16_384  # as many as a store can have in flight
+ATTEMPTS_MAX = 16_384  # as many as a client can have in flight
 
 
 class _ThreadIdentity:
@@ -50,7 +50,7 @@ def this_caller() -> object:
 
 
 class RetryDeduplicator:
-    """The append attempts of one store that can be retried. `has_attempts`: whether there are any.
+    """The append attempts of one client that can be retried. `has_attempts`: whether there are any.
 
     `record_unknown` only queues an attempt, and `recognise` moves it to the index. The I/O thread, which records, must
     not take the callers' lock: its holder may be in a signal handler that waits for that thread.

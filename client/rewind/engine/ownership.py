@@ -1,11 +1,11 @@
-"""The lifetime of a store: its connections stay open while it, or a reader or consumer of it, is referenced.
+"""The lifetime of a client: its connections stay open while it, or a reader or consumer of it, is referenced.
 
 The connections belong to an *engine*, which runs the client core and its sockets on a thread or on an event loop.
 
-A store from `connect` owns its connections, and closes them with a `ResourceWarning` when it is collected. A store from
-`with_context` borrows them, and closing it waits for its own appends and ends its own subscriptions and groups.
+A client from `connect` owns its connections, and closes them with a `ResourceWarning` when it is collected. A client
+from `with_context` borrows them, and closing it waits for its own appends and ends its own subscriptions and groups.
 
-A store belongs to the process that has connected it: its thread and its sockets do not survive a fork. So each call
+A client belongs to the process that has connected it: its thread and its sockets do not survive a fork. So each call
 compares `os.getpid()` with the ID of that process, and raises `fork_error` if they differ. Caching the current ID would
 be wrong under servers that fork in C, such as uWSGI, because Python's at-fork hooks do not run there.
 """
@@ -19,11 +19,11 @@ from typing import Any
 
 from rewind.errors import Closed
 
-NOT_PICKLED = "a store cannot be pickled or sent to another process: call rewind.connect in the worker"
+NOT_PICKLED = "a client cannot be pickled or sent to another process: call rewind.connect in the worker"
 
 
 class OwnedEngine(ABC):
-    """The engine of a store, which belongs to the process that has made it."""
+    """The engine of a client, which belongs to the process that has made it."""
 
     def __init__(self) -> None:
         self._pid = getpid()
@@ -31,24 +31,24 @@ class OwnedEngine(ABC):
 
     @property
     def is_ours(self) -> bool:
-        """Whether the store belongs to this process."""
+        """Whether the client belongs to this process."""
         return self._pid == getpid()
 
     @property
     def is_open(self) -> bool:
-        """Whether the store takes calls in this process."""
+        """Whether the client takes calls in this process."""
         return not self._closed_reason and self.is_ours
 
     @abstractmethod
     def forget(self) -> None:
-        """Close once no write is in flight, without waiting for that. Called when an unclosed store is collected."""
+        """Close once no write is in flight, without waiting for that. Called when an unclosed client is collected."""
 
 
 class Ownership[E: OwnedEngine]:
-    """One store's reference to an engine. `lender`: the `Ownership` of the store that it borrows the engine from.
+    """One client's reference to an engine. `lender`: the `Ownership` of the client that it borrows the engine from.
 
-    A lender may itself be a borrower, so `owner` is the `Ownership` of the store that came from `connect`. For that
-    store, both `lender` and `owner` are None.
+    A lender may itself be a borrower, so `owner` is the `Ownership` of the client that came from `connect`. For that
+    client, both `lender` and `owner` are None.
     """
 
     def __init__(self, engine: E, name: str, lender: Ownership[E] | None) -> None:
@@ -60,7 +60,7 @@ class Ownership[E: OwnedEngine]:
             weakref.finalize(self, _close_unclosed, engine, name).atexit = False
 
     def track(self, future: Any) -> None:
-        """Keep the future of an append until it is done, so that `close` of a borrowing store can wait for it."""
+        """Keep the future of an append until it is done, so that `close` of a borrowing client can wait for it."""
         self.submitted.add(future)
         future.add_done_callback(self.submitted.discard)
 
@@ -70,15 +70,15 @@ class Ownership[E: OwnedEngine]:
         return holder
 
     def adopt[T](self, consumer: T) -> T:
-        """Like `share`, for a subscription or group. A store that borrows its engine also tracks it, to close it."""
+        """Like `share`, for a subscription or group. A client that borrows its engine also tracks it, to close it."""
         if self.owner is not None:
             self.consumers.add(consumer)
         return self.share(consumer)
 
 
 def fork_error(owner: int) -> Closed:
-    """Return the error for using a store after a fork. `owner`: the ID of the process that connected it."""
-    return Closed(f"this store belongs to process {owner}, which forked this one; connect again after a fork")
+    """Return the error for using a client after a fork. `owner`: the ID of the process that connected it."""
+    return Closed(f"this client belongs to process {owner}, which forked this one; connect again after a fork")
 
 
 def rest_if_copied(owner: int) -> None:

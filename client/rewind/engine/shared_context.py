@@ -1,9 +1,9 @@
-"""The ZeroMQ context that the stores of a process share.
+"""The ZeroMQ context that the clients of a process share.
 
-A context has two threads. With one context for all stores, the thread that does the I/O handles the messages of many
-connections each time that it wakes. So nothing that one store does or omits may block that thread.
+A context has two threads. With one context for all clients, the thread that does the I/O handles the messages of many
+connections each time that it wakes. So nothing that one client does or omits may block that thread.
 
-The context ends with its last reference, so a process whose stores are closed has none of its threads and descriptors
+The context ends with its last reference, so a process whose clients are closed has none of its threads and descriptors
 left. A forked child never uses its parent's context, whose threads it lacks, and pyzmq does not terminate it there.
 
 There is no lock, because a fork or a finalizer could find it held. If two threads connect at the same moment and each
@@ -19,7 +19,7 @@ import zmq
 from rewind.errors import Unavailable
 from rewind_cluster.util.open_files import TOO_MANY_FILES, lacks_descriptors
 
-NO_DESCRIPTORS = f"{TOO_MANY_FILES}: a store needs at least four for each node"
+NO_DESCRIPTORS = f"{TOO_MANY_FILES}: a client needs at least four for each node"
 CONTEXT_DESCRIPTORS = 8  # A context takes five on Linux, and so many on macOS.
 
 

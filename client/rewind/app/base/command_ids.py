@@ -104,7 +104,7 @@ def key_of(command_id: object, *scope: str) -> bytes | None:
 
 
 def event_ids(key: bytes | None, count: int) -> list[UUID | None]:
-    """Return the IDs of a command's events. Without a key, the store draws random ones."""
+    """Return the IDs of a command's events. Without a key, the client draws random ones."""
     if count > _COUNT_MAX:
         raise TooLarge(f"a decision has {count} events, which is far over the limit; nothing was written")
     return [UUID(bytes=key + _INDEX_AND_COUNT.pack(index, count)) if key else None for index in range(count)]

@@ -22,7 +22,7 @@ def _next_turn() -> Generator[None]:
 
 
 class InTurns(Blocking):
-    """A blocking store for jobs that take turns. A job's turn ends when it has sent a request, or must wait."""
+    """A blocking client for jobs that take turns. A job's turn ends when it has sent a request, or must wait."""
 
     async def run_all(self, jobs: Sequence[Job]) -> None:
         """Run jobs until all have ended, or one raises."""
@@ -65,7 +65,7 @@ class InTurns(Blocking):
 
 
 class InTasks(Asyncio):
-    """An asyncio store for jobs that wake together. Their slow decisions must not keep each other's appends unsent."""
+    """An asyncio client for jobs that wake together. Their slow decisions must not keep each other's appends unsent."""
 
     _iteration_s = 0.0  # when the event loop last began an iteration, as far as the jobs know
 

@@ -20,7 +20,7 @@ class SimulatedClock:
     now: datetime | None = None  # None between the calls of `settle`
     is_real: bool = False  # whether `now` is still the real time at which the call began
     # Only `present` goes on from the time that earlier calls have reached: a test whose timers are computed from
-    # `event.time` may run one scenario after another on a store, each up to the same `now`.
+    # `event.time` may run one scenario after another on a client, each up to the same `now`.
     reached: datetime | None = None
     is_past: bool = False  # The test has begun at a past date, so the real time does not count.
     was_empty: bool = False  # It did so without events, and so stays in the past also in a call without `now`.
@@ -47,13 +47,13 @@ class SimulatedClock:
         self.now = None
 
 
-_CLOCKS = WeakKeyDictionary[object, dict[object, SimulatedClock]]()  # by a store's engine, and then its context
+_CLOCKS = WeakKeyDictionary[object, dict[object, SimulatedClock]]()  # by a client's engine, and then its context
 # Of the event that a reactor or an effect is handling: its simulated time, and its stored timestamp.
 _CAUSE = ContextVar[tuple[datetime | None, int]]("cause", default=(None, 0))
 
 
 def clock_of(runtime: Runtime) -> SimulatedClock:
-    """Return a store's simulated clock, which is created if need be."""
+    """Return a client's simulated clock, which is created if need be."""
     return _CLOCKS.setdefault(runtime.engine, {}).setdefault(runtime.origin, SimulatedClock())
 
 
@@ -68,7 +68,7 @@ def past_date(runtime: Runtime) -> datetime | None:
 
 
 def present(runtime: Runtime) -> datetime:
-    """Return the time from which a store's durations count."""
+    """Return the time from which a client's durations count."""
     if not (clock := _existing_clock(runtime)):
         return datetime.now(UTC)
     now = clock.now or past_date(runtime) or datetime.now(UTC)

@@ -15,7 +15,7 @@ class _StandInError(Exception):
 
 
 async def in_span[T](runtime: Runtime, cause: Event | None, work: Awaitable[T]) -> T:
-    """Await work within a span that is linked to the append of its cause, if the store has tracing."""
+    """Await work within a span that is linked to the append of its cause, if the client has tracing."""
     if cause is None or runtime.open_span is None:
         return await work
     with suppress(_StandInError), runtime.open_span(cause):

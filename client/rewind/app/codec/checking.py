@@ -115,7 +115,7 @@ class Checker:
     def check(self, events: Iterable[Event], ignore: Iterable[str]) -> CheckReport:
         """Return the report on some events."""
         if isinstance(ignore, str) or not all(hasattr(each, "__iter__") for each in (events, ignore)):
-            raise InvalidArgument('give check(store.read_all(), ignore=["Paid.terminal"]), with a blocking store')
+            raise InvalidArgument('give check(store.read_all(), ignore=["Paid.terminal"]), with a blocking client')
         ignored, count = set(bounded("ignore", ignore)), 0
         for event in events:
             if not isinstance(event, Event):

@@ -112,7 +112,7 @@ class Append[Result = Any](Call[Result]):
         given: NewEvent | tuple[Given, ...] = (),
     ) -> None:
         self.future = self.done_lock = self.result = self.error = self.trace = None
-        # For an append with a future, these are its store's deduplicator and the submitting thread or task.
+        # For an append with a future, these are its client's deduplicator and the submitting thread or task.
         self.submitter: tuple[Deduplicator, object] | None = None
         self.timeout_us = timeout_us
         self.deadline_us = 0

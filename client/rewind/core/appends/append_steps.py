@@ -85,7 +85,7 @@ class MultiStepAppends:
             if not self._abandoned and now_us < append.deadline_us:
                 self._begin(operation, step, now_us)
                 return True
-            append.error = operation.unfinished("the store was closed" if self._abandoned else "")
+            append.error = operation.unfinished("the client was closed" if self._abandoned else "")
         return False
 
     def _begin_next(self, key: Hashable, now_us: int) -> None:
@@ -121,9 +121,9 @@ class MultiStepAppends:
         return self._end_waiting(lambda each: error(f"{each.describe()}: {reason}; nothing was written"))
 
     def abandon(self) -> list[Append]:
-        """End the waiting appends and begin no more steps, because the store closes."""
+        """End the waiting appends and begin no more steps, because the client closes."""
         self._abandoned = True
-        return self._end_waiting(lambda each: not_accepted(each, (None, ""), "the store was closed"))
+        return self._end_waiting(lambda each: not_accepted(each, (None, ""), "the client was closed"))
 
     def _end_waiting(self, error_of: Callable[[Append], RewindError | None]) -> list[Append]:
         ended = []

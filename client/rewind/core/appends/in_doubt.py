@@ -27,7 +27,7 @@ from rewind_cluster.protocol.client_messages import SESSION_WINDOW
 from rewind_cluster.records import VERSION_MAX
 
 REMEMBER_US = 60_000_000  # as long as the same event objects are deduplicated, see `rewind.engine.deduplication`
-WRITTEN_MAX = 16_384  # as many as a store can have in flight
+WRITTEN_MAX = 16_384  # as many as a client can have in flight
 NO_VERSION = VERSION_MAX  # no stream has it
 PART_BYTES = 64  # approximate size of one part of a probe
 REPEAT_APPEND = "read the stream first; a repetition takes effect once only if both have the same --id and --expected N"
@@ -35,7 +35,7 @@ ONCE_WHILE_KEPT = "while its events are kept, it takes effect once"
 
 
 def outcome_unknown(append: Append, reason: str, *, is_probed: bool = False) -> OutcomeUnknown:
-    """Return the error of an append that may have been written. `is_probed`: the store probes its outcome."""
+    """Return the error of an append that may have been written. `is_probed`: the client probes its outcome."""
     if append.submitter is not None:
         deduplicator, caller = append.submitter
         deduplicator.record_unknown(append, caller)
@@ -62,12 +62,12 @@ def _retry_advice(append: Append, *, is_probed: bool) -> str:
     if append.marks:
         again = "append it again with the same marks, or this error's parts with its marks"
         return f"{again}, and it takes effect once: StaleMark says that they are set"
-    objects = "the same event objects to this store, in this thread or task, within a minute"
+    objects = "the same event objects to this client, in this thread or task, within a minute"
     if append.expects_versions:
         return f"append this error's parts from any process, or {objects}; {ONCE_WHILE_KEPT}"
     return (
-        f"append {objects}, or this error's parts in any thread, and it takes effect once; later or with another store "
-        "read the stream first, as with ANY they could be written twice"
+        f"append {objects}, or this error's parts in any thread, and it takes effect once; later or with another "
+        "client read the stream first, as with ANY they could be written twice"
         if is_probed
         else "read the stream first, because appended again with ANY they could be written twice"
     )

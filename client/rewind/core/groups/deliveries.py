@@ -14,7 +14,7 @@ for the calls in flight, and the next events wait for the suspect. Nothing waits
 seconds, so a call that hangs holds back only its own stream. Such a call may be charged for the crash of another.
 
 After four seconds without contact, a member cannot know whether it still owns a partition. `ack`, `nack` and `park`
-then wait for at most five seconds or the store's timeout, and return True if they still do not know. A group object
+then wait for at most five seconds or the client's timeout, and return True if they still do not know. A group object
 that is garbage-collected leaves the group.
 """
 

@@ -51,7 +51,7 @@ class Keychain:
         return tuple(dict.fromkeys([*(key for keys in listed for key in keys), *self._unlisted]))
 
     def copy(self) -> Keychain:
-        """Return a keychain for another core of the same store, with what this one has learnt."""
+        """Return a keychain for another core of the same client, with what this one has learnt."""
         other = Keychain(self._credentials)
         other._unlisted = list(self.cluster_keys)
         return other

@@ -20,9 +20,9 @@ pytestmark = pytest.mark.processes
 
 PROGRAM = "from rewind.cli import main; main()"
 HIGHEST_POSITION_AS_CURSOR = """
-from rewind.cli.moving.passes import Passes
-differing = Passes._differing
-Passes._differing = lambda self, first: differing(self, max(self._taken) + 1)
+from rewind.cli.moving.source_reader import SourceReader
+differing = SourceReader._differing
+SourceReader._differing = lambda self, first: differing(self, max(self._imported) + 1)
 """
 TABLE = """
     create table events (stream text, version int, type text default 'T', id uuid default gen_random_uuid(),

@@ -50,7 +50,7 @@ SETTINGS = {
     "standard_conforming_strings": "on",
     "cursor_tuple_fraction": "1",
     "jit": "off",
-    # A pass takes as long as the table needs, and waits for a change of its schema.
+    # A scan takes as long as the table needs, and waits for a change of its schema.
     "statement_timeout": "0",
     "lock_timeout": "0",
     "idle_in_transaction_session_timeout": "0",
@@ -119,14 +119,14 @@ class PostgreSQL(Source):
             self.connection.adapters.register_loader(oid, _ArrayLoader)
 
     @contextmanager
-    def snapshot(self, *, is_whole: bool = False) -> Iterator[None]:
+    def snapshot(self, *, is_full: bool = False) -> Iterator[None]:
         """Run a transaction. After an error the connection is closed, which ends it."""
         try:
             self._begin()
             if self._must_be_primary and self.all("select 1 where pg_is_in_recovery()"):
                 raise SourceError("--follow needs the primary, because a standby does not show open transactions")
             yield
-            if is_whole:
+            if is_full:
                 self._tables.update(table for (table,) in self.all(TABLES_READ))
             if self._tables and self.connection.execute(REWRITTEN, [list(self._tables)]).fetchall():
                 raise StaleSnapshotError("a table was rewritten while it was read; run this again")

@@ -1,6 +1,6 @@
 """An SQLite file as a source.
 
-Outside WAL mode a reader blocks all writers. So a whole pass holds its lock only while it copies the file's pages, and
+Outside WAL mode a reader blocks all writers. So a full scan holds its lock only while it copies the file's pages, and
 queries the copy.
 """
 
@@ -45,7 +45,7 @@ class SQLite(Source):
                         closed_last.enter_context(closing(reader)).execute("select count(*) from sqlite_master")
 
     @contextmanager
-    def snapshot(self, *, is_whole: bool = False) -> Iterator[None]:
+    def snapshot(self, *, is_full: bool = False) -> Iterator[None]:
         """Run a transaction, on a temporary copy if it is whole."""
         with ExitStack() as stack:
             try:
@@ -53,7 +53,7 @@ class SQLite(Source):
                 connection = original = source.enter_context(self._connect())
                 original.execute("begin")
                 original.execute("select count(*) from sqlite_master")  # This takes the lock, with a timeout.
-                if is_whole:
+                if is_full:
                     connection = stack.enter_context(closing(sqlite3.connect("")))  # an unlinked file
                     original.backup(connection)
                     source.close()

@@ -8,8 +8,8 @@ Up to 100,000 rows or 64 MiB may wait.
 
 from collections.abc import Iterator
 
-from rewind.cli.moving.proof import Proof
-from rewind.cli.moving.survey import GAP_MAX, Gaps, position_fault
+from rewind.cli.moving.comparison import Comparison
+from rewind.cli.moving.row_checks import GAP_MAX, Gaps, position_fault
 from rewind.errors import InvalidArgument
 from rewind.events import NewEvent
 from rewind.formats.line_parsing import Line
@@ -27,24 +27,24 @@ _FILLER_METADATA = PackedMetadata(pack_metadata({TIME: FILLER_TIME}))
 Sized = tuple[str, NewEvent, int]  # a stream, its next event, and that event's size
 
 
-class Sequencer:
-    """The rows that wait. Each event that it releases is added to `proof`."""
+class ReorderBuffer:
+    """The rows that wait. Each event that it releases is added to `comparison`."""
 
-    def __init__(self, proof: Proof) -> None:
+    def __init__(self, comparison: Comparison) -> None:
         self.fillers = 0
         self.gaps: Gaps = {}
-        self._proof = proof
+        self._comparison = comparison
         self._waiting: dict[tuple[str, int], tuple[Line, int, int]] = {}  # with position and size
         self._waiting_bytes = 0
 
-    def has_taken(self, stream: str, version: int) -> bool:
-        """Return whether a version has been released or waits."""
-        return version <= self._proof.version(stream) or (stream, version) in self._waiting
+    def has_row(self, stream: str, version: int) -> bool:
+        """Return whether a version has left the buffer, or waits in it."""
+        return version <= self._comparison.version(stream) or (stream, version) in self._waiting
 
     def accept(self, line: Line, version: int | None, position: int) -> Iterator[Sized]:
         """Yield the events that a new row releases. One without a version is the next of its stream."""
         stream, size, waiting = line.stream, _size(line), self._waiting
-        following = self._proof.version(stream) + 1
+        following = self._comparison.version(stream) + 1
         waiting[stream, version or following] = line, position, size
         self._waiting_bytes += size
         while (key := (stream, following + self.gaps.get((stream, following), 0))) in waiting:
@@ -52,11 +52,11 @@ class Sequencer:
             self._waiting_bytes -= size
             if key[1] > following:
                 yield from self._fill(stream, FILLER_DATA, key[1] - following)
-            if self._proof.keeps_positions and (missing := position - 1 - self._proof.expected):
+            if self._comparison.keeps_positions and (missing := position - 1 - self._comparison.expected):
                 if not 0 < missing <= GAP_MAX:
                     raise InvalidArgument(position_fault(position))
                 yield from self._fill(GAPS_STREAM, GAP_DATA, missing)
-            yield stream, self._proof.expect(line), size
+            yield stream, self._comparison.expect(line), size
             following = key[1] + 1
         if len(waiting) > WAITING_ROWS_MAX or self._waiting_bytes > WAITING_BYTES_MAX:
             raise InvalidArgument(
@@ -67,13 +67,13 @@ class Sequencer:
     def missing_versions(self) -> Iterator[str]:
         """Yield a line for each stream with rows that still wait."""
         for stream in dict.fromkeys(stream for stream, _ in self._waiting):
-            yield f"stream {stream!r} lacks version {self._proof.version(stream) + 1}"
+            yield f"stream {stream!r} lacks version {self._comparison.version(stream) + 1}"
 
     def _fill(self, stream: str, data: bytes, count: int) -> Iterator[Sized]:
         filler = Line(stream, Tombstone.TRUNCATED.value, data, _FILLER_METADATA, tags=(), id=(data, None), version=None)
         self.fillers += count
         for _ in range(count):
-            yield stream, self._proof.expect(filler), _size(filler)
+            yield stream, self._comparison.expect(filler), _size(filler)
 
 
 def _size(line: Line) -> int:

@@ -53,7 +53,7 @@ def check_row(row: Row, number: int, selection: Selection) -> None:
         )
 
 
-def survey(source: Source, selection: Selection, *, fill_gaps: bool) -> Gaps:
+def check_order(source: Source, selection: Selection, *, fill_gaps: bool) -> Gaps:
     """Refuse versions that cannot be kept and rows without an order. Return the gaps to fill."""
     table, gaps = f"({selection.query}) q", Gaps()
     faults: list[str] = []

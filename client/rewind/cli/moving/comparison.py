@@ -27,7 +27,7 @@ class _Tally:
     difference: int = 0
 
 
-class Proof:
+class Comparison:
     """The hashes of both sides. If it `is_exclusive`, a stream that the source lacks is a difference.
 
     `expected` and `compared` count the events of each side. `checkpoint` follows the last one that was read back.

@@ -59,3 +59,8 @@ class HybridClock:
 def microseconds(timestamp: int) -> int:
     """Return a timestamp's microseconds since the epoch."""
     return timestamp >> COUNTER_BITS
+
+
+def last_timestamp(time_us: int) -> int:
+    """Return the last timestamp of a microsecond."""
+    return ((time_us + 1) << COUNTER_BITS) - 1

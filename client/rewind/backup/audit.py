@@ -4,8 +4,9 @@ A *chain* is a full backup with its increments, and a *recovery point* is a time
 that cannot be verified never keeps the others from being verified.
 
 Neither `verify` nor `list` contacts a node, and both name what they cannot read. With `--latest` or `--until`, `verify`
-falls back to another chain as a restore does, and exits with 0 if one is intact up to that time. A wrong key or an
-unreachable repository exits with 1, but is not recorded as damage.
+falls back to another chain as a restore does, and exits with 0 if one is intact up to that time. It then names the
+protections that the restore would refuse to undo. A wrong key or an unreachable repository exits with 1, but is not
+recorded as damage.
 """
 
 import re
@@ -16,9 +17,12 @@ from typing import Protocol
 from rewind.backup.runtime import BackupSteps, Progress, Runtime, wait
 from rewind.backup.summary import summarize
 from rewind.backup.verification import Verdict, Verifier, list_chains
+from rewind_cluster.backups.catalog import Catalog
 from rewind_cluster.backups.chains import Chain, describe_compacted
+from rewind_cluster.backups.clusters import Clusters
 from rewind_cluster.backups.errors import BackupError, NewerFormatError, UnreadableFolderError, WrongKeyError
 from rewind_cluster.backups.keys import BackupKey
+from rewind_cluster.backups.later_changes import LaterReader
 from rewind_cluster.backups.names import FileName
 from rewind_cluster.backups.reader import read_header, renamed_files
 from rewind_cluster.backups.repository import Repository
@@ -113,17 +117,31 @@ class Audit:
                     continue
                 if verdict is None:
                     return None
-                self._output.verdict(verdict)
                 if not verdict.problems:
                     header = yield from wait(self._runtime.call(partial(read_header, self._repository, point)))
                     if header.since_us <= time_us:
+                        refusals = partial(self._refusals, chain.cluster_id, time_us)
+                        verdict.refusals = yield from wait(self._runtime.call(refusals))
+                        self._output.verdict(verdict)
                         return True
                     compacted_us.append(header.since_us)
+                self._output.verdict(verdict)
         if compacted_us:
             self._output.error(describe_compacted(chains, time_us, min(compacted_us)))
         else:
             self._output.error(f"no intact chain of cluster {chains[0].cluster_id} covers {shown_time(time_us)}")
         return False
+
+    def _refusals(self, cluster_id: str, until_us: int) -> list[str]:
+        """Return the messages with which a restore to a time would refuse to undo protections."""
+        try:
+            clusters, reader = Clusters(self._repository), LaterReader(self._keys)
+        except BackupError as error:  # The credentials may cover only one cluster's folder.
+            return [f"a restore cannot check for later erasures and revocations with these credentials: {error}"]
+        own = reader.read(Catalog(clusters, cluster_id), until_us)
+        descendants = reader.read_descendants(clusters, cluster_id, until_us)
+        refusals = [each.descendant_refusal(ends_retention=False) for each in descendants]
+        return list(filter(None, [*refusals, own.changes.refusal(ends_retention=False), own.gap_refusal]))
 
     def _newest_us(self, chains: Sequence[Chain]) -> int:
         """Return the newest recovery point that any file was written with, even if it was renamed since."""

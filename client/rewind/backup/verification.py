@@ -23,12 +23,16 @@ from rewind_cluster.backups.repository import OnUnreadable, Repository
 
 @dataclass(slots=True)
 class Verdict:
-    """The result for one chain. `until_us` and `events` are those of its last recovery point before any damage."""
+    """The result for one chain. `until_us` and `events` are those of its last recovery point before any damage.
+
+    `refusals` says why a restore to a chosen time needs `--undo-protections`, although the chain is intact up to it.
+    """
 
     chain: Chain
     until_us: int | None = None
     events: int = 0
     problems: list[DamagedFileError] = field(default_factory=list)
+    refusals: list[str] = field(default_factory=list)
 
 
 def list_chains(

@@ -90,10 +90,13 @@ class Printer:
         """Print the result of a chain's verification."""
         self.close()
         chain, until = verdict.chain, _time(verdict.until_us)
+        for refusal in verdict.refusals:
+            self.warn(refusal)
         if self._as_json:
             problems = [{"file": problem.path, "text": problem.text} for problem in verdict.problems]
             fields = {"cluster_id": chain.cluster_id, "chain": chain.name, "ok": not problems, "until": until}
-            print_json({**fields, "events": verdict.events, "problems": problems})
+            refusals = {"refusals": verdict.refusals} if verdict.refusals else {}
+            print_json({**fields, "events": verdict.events, "problems": problems, **refusals})
             return
         for problem in verdict.problems:
             click.echo(escape_text(str(problem)))

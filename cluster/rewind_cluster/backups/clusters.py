@@ -56,11 +56,10 @@ class Clusters:
                 warn(f"the related cluster {other} has a newer backup: check that it has not replaced this one")
         return None
 
-    def newer_descendants(self, cluster_id: str, restored_us: int) -> list[str]:
-        """Return the descendants with a recovery point that is newer than the cluster's own and `restored_us`."""
-        own_us = max(restored_us, self.newest_us.get(cluster_id, 0))
-        newer = [other for other in self._newest_first() if self.newest_us[other] > own_us]
-        return [other for other in newer if cluster_id in (self._ancestors(other) or ())]
+    def descendants(self, cluster_id: str) -> list[str]:
+        """Return a cluster's descendants that have a recovery point, the newest first."""
+        others = [other for other in self._newest_first() if other != cluster_id and self.newest_us[other]]
+        return [other for other in others if cluster_id in (self._ancestors(other) or ())]
 
     def _newest_first(self) -> list[str]:
         return sorted(self.newest_us, key=self.newest_us.__getitem__, reverse=True)

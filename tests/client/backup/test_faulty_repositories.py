@@ -196,22 +196,26 @@ class History:
         if chains := [chain for chain in self._chains(intact) if chain.until_us]:
             chain = self.random.choice(chains)
             assert chain.name in summaries
-            assert self._restores(chain.until_us), "an intact chain cannot be restored"
-            assert self._audit(Audit.verify_restore, chain.until_us), "an intact chain fails its verification"
+            output = Mock()
+            is_verified = self._audit(Audit.verify_restore, chain.until_us, output=output)
+            is_refused = any(call.args[0].refusals for call in output.verdict.call_args_list)
+            assert self._restores(chain.until_us, undo_protections=is_refused), "an intact chain cannot be restored"
+            assert is_verified, "an intact chain fails its verification"
             self.counts["restores beside damage"] += 1
 
     def _chains(self, files):
         return chains_in(StoredFile(path, len(files[path])) for path in files if path.startswith(self.cluster_id))
 
-    def _audit(self, method, *arguments):
+    def _audit(self, method, *arguments, output=None):
         process = self.model.process()
-        audit = Audit(process, self.storage, self.cluster_id, (), Mock())
+        audit = Audit(process, self.storage, self.cluster_id, (), output or Mock())
         return process.start(method(audit, *arguments)).finish().result
 
-    def _restores(self, until_us):
+    def _restores(self, until_us, undo_protections=False):
         store = Store(MemoryEngine())
         try:
-            Restorer(store, self.storage, RestoreOptions(cluster_id=self.cluster_id)).restore(until_us)
+            options = RestoreOptions(cluster_id=self.cluster_id, undo_protections=undo_protections)
+            Restorer(store, self.storage, options).restore(until_us)
         except (BackupError, UsageError) as error:
             print(error)  # noqa: T201 - pytest shows it with the failure
             return False

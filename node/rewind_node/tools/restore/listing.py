@@ -1,9 +1,11 @@
-"""The choice of the cluster to restore, among those in a repository."""
+"""The choice of the cluster and the time to restore, among those in a repository."""
 
 import re
 from collections.abc import Callable
 
+from rewind_cluster.backups.catalog import Catalog
 from rewind_cluster.backups.clusters import Clusters
+from rewind_cluster.backups.errors import RepositoryError
 from rewind_cluster.names import shown
 from rewind_cluster.util.formatting import listed, shown_time
 from rewind_node.exits import UsageError
@@ -40,3 +42,17 @@ class Listing(Clusters):
         """Raise `UsageError` if there is a `newer_descendant`."""
         if descendant := self.newer_descendant(cluster_id, restored_us, warn):
             raise UsageError(f"{descendant}: restore that one into a new directory, or give --force")
+
+
+def choose_time(catalog: Catalog, until_us: int | None) -> int:
+    """Return the time to restore to, by default the newest. Raises `UsageError` or `RepositoryError`."""
+    if (error := catalog.unreadable_newer_chain) and (until_us is None or until_us > catalog.newest_us):
+        raise RepositoryError(f"{error}; that chain may be the newest, and without it {catalog.remedy(())}")
+    if not catalog.newest_us:
+        raise UsageError(f"the full backup of cluster {catalog.cluster_id} is unfinished, so it has no recovery point")
+    if until_us is not None and until_us > catalog.newest_us:
+        raise UsageError(
+            f"no backup covers {shown_time(until_us)}: that of cluster {catalog.cluster_id} ends at "
+            f"{shown_time(catalog.newest_us)}"
+        )
+    return until_us or catalog.newest_us

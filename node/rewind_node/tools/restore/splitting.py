@@ -38,6 +38,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from rewind_cluster.columns import Events, pack_events, starts, unpack_events
+from rewind_cluster.control_records import unpack_control
 from rewind_cluster.deletion.erasure import ERASED_REASON
 from rewind_cluster.deletion.records import unpack_deletion
 from rewind_cluster.entry import RECORDS, Entry
@@ -58,7 +59,6 @@ from rewind_cluster.records import (
     unpack_marking,
     unpack_run,
 )
-from rewind_node.partition.applied.applying import unpack_control
 from rewind_node.partition.applied.group_state import VANISHED, GroupState
 from rewind_node.partition.applied.snapshots import Snapshot, decode_snapshot, pack_snapshot, unpack_part
 from rewind_node.partition.deletion.entry_compaction import pack_stretches

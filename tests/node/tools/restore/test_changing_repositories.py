@@ -124,7 +124,9 @@ def test_an_old_chain_that_cannot_be_read_does_not_block_the_newest(history, fau
 def test_an_older_chain_stands_in_for_an_unreadable_one_only_for_its_own_times(history, fault):
     older_us, names = history.grow_backup(2)[-1].time_us, history.grow_backup(2)
     fault(history, names)
-    restore = Restore(history)
+    with pytest.raises(UsageError, match=r"cannot be read.*--undo-protections"):
+        Restore(history).run(older_us)
+    restore = Restore(history, undo_protections=True)
 
     with pytest.raises((UnusableBackupError, RepositoryError), match=names[0].chain):
         restore.run()

@@ -9,10 +9,11 @@ restore fail, and never makes it fall back to an earlier time unnoticed. The sam
 folder cannot be listed.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 
 from rewind_cluster.backups.chains import Chain, chains_in, point_before
+from rewind_cluster.backups.clusters import Clusters
 from rewind_cluster.backups.errors import (
     DamagedFileError,
     NewerFormatError,
@@ -24,25 +25,22 @@ from rewind_cluster.backups.names import FileName, split_path
 from rewind_cluster.backups.reader import read_header, renamed_files
 from rewind_cluster.backups.repository import Repository
 from rewind_cluster.util.formatting import shown_time
-from rewind_node.exits import UsageError
-from rewind_node.tools.restore.listing import Listing
 
 DAMAGED_FILES_MAX = 100  # So many are ruled out one by one. Each costs a request, and a pass over all names.
 
 
 class Catalog:
-    """The chains of one cluster, oldest first. `cluster_id` may be None if the repository has only one."""
+    """The chains of one cluster, oldest first."""
 
-    def __init__(self, listing: Listing, cluster_id: str | None) -> None:
-        self.listing = listing
+    def __init__(self, listing: Clusters, cluster_id: str) -> None:
         self.repository = listing.repository
-        self.cluster_id = listing.choose_cluster(cluster_id)
+        self.cluster_id = cluster_id
         self.chains = [chain for chain in listing.chains if chain.cluster_id == self.cluster_id]
         self._unreadable = [error for error in listing.unreadable if error.folder.startswith(f"{self.cluster_id}/")]
-        self._renamed: list[RenamedFileError] = []
+        self._renamed: dict[str, list[RenamedFileError]] = {}  # by the chain's name
         for chain in self.chains:
             try:
-                self._renamed += renamed_files(self.repository, chain)
+                self._renamed[chain.name] = renamed_files(self.repository, chain)
             except RepositoryError:
                 if chain.others and chain.folder >= self._newest_folder:  # One of them may have the newest point.
                     raise
@@ -88,21 +86,21 @@ class Catalog:
     @property
     def newest_us(self) -> int:
         """The newest recovery point, or 0 if there is none."""
-        listed_us = (chain.listed_until_us or 0 for chain in self.chains)
-        return max([*listed_us, *map(_written_time_us, self._renamed)])
+        return max(map(self.end_us, self.chains), default=0)
 
-    def choose_time(self, until_us: int | None) -> int:
-        """Return the time to restore to, by default the newest. Raises `UsageError` or `RepositoryError`."""
-        if (error := self.unreadable_newer_chain) and (until_us is None or until_us > self.newest_us):
-            raise RepositoryError(f"{error}; that chain may be the newest, and without it {self.remedy(())}")
-        if not self.newest_us:
-            raise UsageError(f"the full backup of cluster {self.cluster_id} is unfinished, so it has no recovery point")
-        if until_us is not None and until_us > self.newest_us:
-            raise UsageError(
-                f"no backup covers {shown_time(until_us)}: that of cluster {self.cluster_id} ends at "
-                f"{shown_time(self.newest_us)}"
-            )
-        return until_us or self.newest_us
+    def end_us(self, chain: Chain) -> int:
+        """Return the newest recovery point that a chain's files were written with, or 0."""
+        return max([chain.listed_until_us or 0, *map(_written_time_us, self._renamed.get(chain.name, ()))])
+
+    def damage_in(self, chain: Chain) -> list[DamagedFileError]:
+        """Return a chain's renamed and missing files."""
+        return [*self._renamed.get(chain.name, ()), *chain.holes]
+
+    def unreadable_after(self, time_us: int) -> UnreadableFolderError | None:
+        """Return the error of a folder that may go beyond a time, because no newer chain was complete by then."""
+        complete = (chain.folder for chain in self.chains if 0 < (chain.first_point_us or 0) <= time_us)
+        newest = max(complete, default="")
+        return next((error for error in self._unreadable if error.folder > newest), None)
 
     def points_covering(self, until_us: int) -> list[tuple[Chain, FileName]]:
         """Return the recovery points from which a time can be restored, newest chain first: it has the fewest files."""
@@ -111,7 +109,8 @@ class Catalog:
     def listed_damage(self, until_us: int) -> list[DamagedFileError]:
         """Return the renamed and missing files that may keep a chain from covering a time."""
         cut_short = (chain for chain in reversed(self.chains) if (chain.listed_until_us or 0) >= until_us)
-        return [*self._renamed, *(hole for chain in cut_short for hole in chain.holes)]
+        renamed = (error for errors in self._renamed.values() for error in errors)
+        return [*renamed, *(hole for chain in cut_short for hole in chain.holes)]
 
     def remedy(self, damaged_paths: Collection[str]) -> str:
         """Return the advice for a restore that has failed at these files.
@@ -119,7 +118,7 @@ class Catalog:
         It reads the headers of a recovery point's first and last file, so that it does not name an archived chain.
         """
         damaged = set(damaged_paths)
-        while found := self.last_without(damaged):
+        while found := last_without(self.chains, damaged):
             chain, point = found
             try:
                 with suppress(NewerFormatError):
@@ -128,20 +127,24 @@ class Catalog:
             except DamagedFileError as error:
                 damaged.add(error.path)
             else:
-                return f"the last time that can be restored is {shown_time(point.time_us)}, with --until"
+                return (
+                    f"the last time that can be restored is {shown_time(point.time_us)}, with --until and "
+                    "--undo-protections, because later erasures and revocations cannot be read"
+                )
         return "no time can be restored"
 
-    def last_without(self, damaged_paths: Collection[str]) -> tuple[Chain, FileName] | None:
-        """Return the newest recovery point that needs none of these files, or None."""
-        found, time_us = None, 0
-        for chain in reversed(self.chains):
-            unusable: set[str] = set()
-            for file in chain.reachable:
-                if file.parent in unusable or file.path in damaged_paths:
-                    unusable.add(file.id)
-                elif file.time_us > time_us:
-                    found, time_us = (chain, file), file.time_us
-        return found
+
+def last_without(chains: Sequence[Chain], damaged_paths: Collection[str]) -> tuple[Chain, FileName] | None:
+    """Return the newest recovery point that needs none of these files, or None."""
+    found, time_us = None, 0
+    for chain in reversed(chains):
+        unusable: set[str] = set()
+        for file in chain.reachable:
+            if file.parent in unusable or file.path in damaged_paths:
+                unusable.add(file.id)
+            elif file.time_us > time_us:
+                found, time_us = (chain, file), file.time_us
+    return found
 
 
 def check_reachable(repository: Repository) -> None:

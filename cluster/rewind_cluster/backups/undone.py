@@ -9,19 +9,46 @@ that the restore is to undo. So a restore neither repeats them nor undoes them u
 
 from collections.abc import Collection, Iterable, Iterator
 
+import msgspec
+
 from rewind_cluster.access.users import Access, AccessChange, TokenChange, User, UserChange
 from rewind_cluster.clock import microseconds
-from rewind_cluster.control_records import Change, ContextDeletion, Retention, unpack_change
+from rewind_cluster.control_records import Change, ContextDeletion, Retention, unpack_change, unpack_control
 from rewind_cluster.deletion.records import Deletion
 from rewind_cluster.entry import Entry
 from rewind_cluster.names import DEFAULT_CONTEXT
 from rewind_cluster.records import RecordBatch, RecordKind
 from rewind_cluster.util.formatting import listed, shown_time
-from rewind_node.partition.applied.applying import unpack_control
-from rewind_node.tools.restore.state import Undone, UndoneDeletion
 
 DELETIONS_LISTED_MAX = 200_000  # So many take about 80 MB. Any more are only counted.
 NAMED_MAX = 10  # A refusal is one line, which names so many protections of each kind.
+
+
+class Undone(msgspec.Struct, frozen=True):
+    """Changes after the restored time, which the restore undoes: revocations of users and tokens, and deletions.
+
+    `deletions` counts those of contexts and of events. `retentions` has the contexts whose retention was lengthened.
+    """
+
+    users: tuple[str, ...] = ()
+    tokens: tuple[str, ...] = ()
+    deletions: int = 0
+    retentions: tuple[str, ...] = ()
+
+
+class UndoneDeletion(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A deletion after the restored time. Its `kind` is `delete_context`, `delete`, `truncate` or `erase`.
+
+    `versions` has the first and the last version of each range of events that it removed or erased.
+    The kind `erase_fields` has erased only `fields`.
+    """
+
+    time: str
+    kind: str
+    context: str
+    stream: str = ""
+    versions: tuple[tuple[int, int], ...] = ()
+    fields: tuple[str, ...] = ()
 
 
 class UndoneChanges:

@@ -21,7 +21,6 @@ DESTRUCTIVE = re.compile(
 # A part of each message that may match, and why it endangers no event.
 HARMLESS = (
     "stay there until you delete it",  # the benchmark's own context
-    "append any event to",  # The user wants that stream erased.
     "looks like a row: remove it",  # a line of the user's file
     "is all of its metadata: remove it",  # a field of the user's file
     "needs a password; remove it",  # the password

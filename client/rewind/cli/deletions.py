@@ -9,11 +9,10 @@ from typing import Any
 import click
 
 from rewind.blocking.store import Store
-from rewind.cli.options import Options, pass_options, print_json, wait_options
+from rewind.cli.options import Options, pass_options, print_json, wait_options, zoned_time
 from rewind.cli.output import escape_text, format_time, result_console, text_table
 from rewind.deletion_status import Deletions, WaitingPartition
-from rewind.errors import DeadlineExceeded, InvalidArgument, Unavailable
-from rewind.formats.times import parse_time
+from rewind.errors import DeadlineExceeded, Unavailable
 from rewind_cluster.util.formatting import listed, partition_list
 
 # The pause between two polls grows, because each counts as a read, after which a node throttles the awaited work for
@@ -25,10 +24,12 @@ EXIT_NOT_GONE = 1
 
 
 @click.command(short_help="Show whether deleted data is gone from all disks.")
-@click.option("--before", metavar="TIME", help="Ask about what was deleted before this time.  [default: now]")
+@click.option(
+    "--before", metavar="TIME", callback=zoned_time, help="Ask about what was deleted before this time.  [default: now]"
+)
 @wait_options("Wait until that is gone.")
 @pass_options
-def deletions(options: Options, before: str | None, wait_s: float | None) -> int:
+def deletions(options: Options, before: datetime | None, wait_s: float | None) -> int:
     """Show whether deleted, erased and expired events are gone from the files of all nodes.
 
     Exits with 1 while something that was deleted before TIME is not gone. A node removes deleted data about once per
@@ -57,14 +58,10 @@ def deletions(options: Options, before: str | None, wait_s: float | None) -> int
 
     JSON keys: gone_before, which starts over after a restore or recovery, and waiting (partition, since, stage, nodes).
     """
-    try:
-        limit = None if before is None else parse_time(before)
-    except InvalidArgument:
-        raise click.UsageError("--before is not an ISO time such as 2026-05-01T12:00:00Z") from None
     with options.cluster() as store:
         found = store.deletions()
         # The cluster's clock defines the present, because this machine's may be behind a recent deletion's time.
-        limit = limit or found.as_of
+        limit = before or found.as_of
         if wait_s is not None:
             found = wait_until_gone(store, found, limit, wait_s)
     is_gone = limit <= found.gone_before

@@ -12,6 +12,7 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MICROSECOND = timedelta(microseconds=1)
 UNITS_US = {"s": 1_000_000, "m": 60_000_000, "h": 3_600_000_000, "d": 86_400_000_000}
 DURATION = re.compile(r"([0-9]{1,6})([smhd])")  # Logs have settings in this form, so it must never accept less.
+NO_ZONE = "has no time zone: end it with Z for UTC, or with an offset such as -05:00"
 PLAIN_DATE_YEARS = range(1970, 2104)  # Eight digits with another year are some other number, such as a position.
 # The forms of ISO 8601 that commands accept. `datetime.fromisoformat` alone would misread some others.
 ISO_TIME = re.compile(
@@ -21,7 +22,7 @@ ISO_TIME = re.compile(
         (?: [^-+.\d] | -(?=\d\d:\d\d:) )  # behind a date, "-02:00" is an offset
         (?: [01]\d | 2[0-3] ) (?! -\d+\Z )  # "14-15" means minutes, as in a file's name, and no offset
         (?: :?\d\d (?: :?\d\d (?: [.,:] \d{1,6} (?P<below_microseconds>\d*) )? )? )?
-        (?: [ ]?Z | [ ]?[-+]\d\d (?: :?\d\d (?: :?\d\d )? )? )?
+        (?P<zone> [ ]?Z | [ ]?[-+]\d\d (?: :?\d\d (?: :?\d\d )? )? )?
     )?
     """,
     re.ASCII | re.VERBOSE,
@@ -58,6 +59,12 @@ def parse_iso_time(text: str) -> datetime:
     if text.isdigit() and time.year not in PLAIN_DATE_YEARS:
         raise ValueError(text)
     return time if time.tzinfo else time.replace(tzinfo=UTC)
+
+
+def lacks_zone(text: str) -> bool:
+    """Return whether a valid ISO time has neither `Z` nor an offset. An operator's zone need not be the machine's."""
+    found = ISO_TIME.fullmatch(text.replace("z", "Z"))
+    return not (found and found["zone"])
 
 
 def shown_time(time_us: int) -> str:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from rewind_cluster.clock import CLOCK_MAX, microseconds
 from rewind_cluster.names import shown
-from rewind_cluster.util.formatting import EPOCH, MICROSECOND, parse_iso_time
+from rewind_cluster.util.formatting import EPOCH, MICROSECOND, NO_ZONE, lacks_zone, parse_iso_time
 from rewind_node.config.options import NodeOptions, for_instance, given_values
 from rewind_node.exits import UsageError
 
@@ -39,9 +39,11 @@ def check_owner(directory: Path) -> None:
 
 
 def parse_time_us(flag: str, text: str) -> int:
-    """Return an ISO 8601 time as microseconds since 1970, or raise `UsageError`. No offset means UTC."""
+    """Return an ISO 8601 time as microseconds since 1970, or raise `UsageError`. It must have a zone."""
     with suppress(ValueError):
         time_us = (parse_iso_time(text) - EPOCH) // MICROSECOND
         if 0 < time_us < microseconds(CLOCK_MAX):
+            if lacks_zone(text):
+                raise UsageError(f"{flag}: {shown(text)} {NO_ZONE}")
             return time_us
     raise UsageError(f"{flag}: {shown(text)} is not an ISO time between 1970 and 2103, such as 2026-12-20T04:00:00Z")

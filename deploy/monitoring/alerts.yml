@@ -1,6 +1,7 @@
 # Prometheus alerting rules for Rewind. None fires on a healthy cluster, whatever its size.
-# Each job whose name begins with "rewind" is treated as one cluster. prometheus.yml says how to install the rules, and
-# docs/operate/runbook.md how to respond. After a change, in this folder:
+# Each job whose name begins with "rewind" is treated as one cluster. prometheus.yml says how to install the rules.
+# Each `runbook_url` is a path in Rewind's repository: put the address of your copy before it. Only critical alerts are
+# meant to page. After a change, in this folder:
 #
 #     promtool check rules alerts.yml
 groups:
@@ -8,20 +9,33 @@ groups:
     interval: 10s
     rules:
       - alert: RewindNotWatched
-        # Fires when Prometheus has no Rewind target.
-        expr: absent(up{job=~"rewind.*"})
+        # Fires when Prometheus has no Rewind target, or cannot scrape a node that the cluster does not miss.
+        expr: >
+          absent(up{job=~"rewind.*"})
+          or (up{job=~"rewind.*"} == 0 and on(job) max by (job) (rewind_nodes_missing) == 0)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Prometheus scrapes no Rewind node: the job name must begin with `rewind`"
+          summary: "Prometheus does not watch {{ or $labels.instance `any node` }}: check its targets, job name and token"
+          runbook_url: docs/operate/runbook.md#prometheus-cannot-scrape-a-node
 
       - alert: RewindNodeDown
-        # Fires when a node cannot be scraped.
-        expr: up{job=~"rewind.*"} == 0
+        # Fires when a node cannot be scraped, unless the others reach it, or it is drained, leaving or removed.
+        expr: up{job=~"rewind.*"} == 0 unless on(job) max by (job) (rewind_nodes_missing) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot be scraped: it is down, unreachable, or rejects Prometheus' token"
+          runbook_url: docs/operate/runbook.md#a-node-is-down-or-unreachable
+
+      - alert: RewindUnavailable
+        # Fires when a partition has no leader.
+        expr: max by (job) (rewind_health{verdict="unavailable"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "a partition of {{ $labels.job }} has no leader, and accepts no appends: `rewind status` says why"
+          runbook_url: docs/operate/runbook.md#a-majority-is-lost
 
       - alert: RewindNodeRestarts
         # Fires when a node has restarted more than three times within an hour.
@@ -30,6 +44,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} keeps restarting: check its log and its memory limit"
+          runbook_url: docs/operate/runbook.md#a-node-does-not-start-or-keeps-crashing
 
       - alert: RewindNodeHangs
         # Fires when a node's main loop is stalled.
@@ -39,14 +54,19 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} hangs: check its disk, and restart it"
+          runbook_url: docs/operate/runbook.md#power-or-disk-failure
 
       - alert: RewindNodeNotReady
-        # Fires when a node's `/readyz` returns 503, as it also does while the node fills a new disk.
-        expr: rewind_ready == 0
+        # Fires when a node's `/readyz` returns 503, unless it is rebuilding replicas and has advanced within five minutes.
+        expr: >
+          rewind_ready == 0 unless on(job, instance) (
+            rewind_rebuild_progress_ratio unless rewind_rebuild_progress_ratio <= rewind_rebuild_progress_ratio offset 5m
+          )
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} is not ready: `rewind status` says why"
+          runbook_url: docs/operate/runbook.md#a-replica-is-behind
 
       - alert: RewindNeedsAttention
         # Fires when `rewind status` does not say `all is well`.
@@ -56,6 +76,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "stop no node of {{ $labels.job }}: `rewind status` says what needs attention"
+          runbook_url: docs/operate/runbook.md#runbook
 
       - alert: RewindCannotRestart
         # Fires when a node's self-check finds that it could not restart with its current files.
@@ -64,6 +85,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} would not come back after a restart: `rewind status` names the file"
+          runbook_url: docs/operate/runbook.md#a-self-check-fails
 
       - alert: RewindCertificateExpires
         # Fires when a node's certificate expires soon, or is not valid.
@@ -73,31 +95,35 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the certificate of {{ $labels.instance }} expires soon, or is not valid: replace it"
+          runbook_url: docs/operate/runbook.md#a-self-check-fails
 
       - alert: RewindTimestampsAhead
-        # Fires when event timestamps are more than 65 s ahead of a node's clock.
-        expr: rewind_timestamps_ahead_seconds > 65
+        # Fires when event timestamps are further ahead of a node's clock than `clock-lead`.
+        expr: rewind_warnings{topic="clock"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "event timestamps are far ahead of the clock of {{ $labels.instance }}: check the time source"
+          runbook_url: docs/operate/runbook.md#a-self-check-fails
 
-      - alert: RewindBackupOld
-        # Fires when the last backup is more than an hour old.
-        expr: min by (job) (rewind_backup_age_seconds) > 3600
-        for: 1m
+      - alert: RewindBackupFails
+        # Fires when backups have stopped, or the last one is damaged, missing or older than `backup-max-age`.
+        # A node that was away learns of the newest backup within a second.
+        expr: max by (job) (rewind_alert_lines{topic="backup"}) > 0
+        for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "the last backup of {{ $labels.job }} is over an hour old: check the log of `rewind backup run`"
+          summary: "the backup of {{ $labels.job }} is old, damaged or missing: `rewind status` says which"
+          runbook_url: docs/operate/runbook.md#a-backup-fails
 
-      - alert: RewindBackupMissing
-        # Fires when `backup-max-age` is set, and no backup has ever succeeded.
-        # The age is absent before the first backup. The setting `backup-max-age` says that one is wanted.
-        expr: max by (job) (rewind_backup_max_age_seconds) unless on(job) rewind_backup_age_seconds
-        for: 1h
+      - alert: RewindHostHoldsMajority
+        # Fires when the loss of one host would make partitions unavailable, and moving replicas can cure that.
+        expr: max by (job) (rewind_alert_lines{topic="host"}) > 0
+        for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "no backup of {{ $labels.job }} has ever succeeded: check the log of `rewind backup run`"
+          summary: "one host of {{ $labels.job }} has a majority of a partition's replicas: `rewind status` names it"
+          runbook_url: docs/operate/runbook.md#a-zone-holds-a-majority
 
       - alert: RewindDeletionOverdue
         # Fires when deleted data is not gone after eight days; adapt this to your `defrag-every`.
@@ -107,6 +133,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "data deleted over eight days ago is still in files of {{ $labels.job }}: `rewind deletions` says why"
+          runbook_url: docs/operate/runbook.md#space-runs-out-or-deleted-data-stays
 
       - alert: RewindOverloaded
         # Fires when a node refuses requests as `overloaded`.
@@ -115,6 +142,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is overloaded: add nodes, or reduce the load"
+          runbook_url: docs/operate/runbook.md#a-node-is-overloaded
 
       - alert: RewindDescriptorsRunOut
         # Fires when a node uses more than 80 % of its file descriptors.
@@ -123,6 +151,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is low on file descriptors: close idle clients, or raise LimitNOFILE"
+          runbook_url: docs/operate/runbook.md#too-many-connections
 
       - alert: RewindDiskSlow
         # Fires when a node's disk commits take more than 0.1 s on average.
@@ -131,6 +160,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the disk of {{ $labels.instance }} takes over 0.1 s for a commit, and appends wait for it"
+          runbook_url: docs/operate/runbook.md#a-node-is-slow
 
       - alert: RewindNodeAvoidsLeading
         # Fires when a node has a much slower disk or link than the others, constantly or repeatedly.
@@ -140,6 +170,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} avoids leading: check its disk and its network link, or drain the node"
+          runbook_url: docs/operate/runbook.md#a-node-is-slow
 
       - alert: RewindDiskFillsUp
         # Fires when a disk has less than 1 GB free, or will be full within a day.
@@ -154,6 +185,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the disk of {{ $labels.instance }} is nearly full, or will be full within a day: appends will be refused"
+          runbook_url: docs/operate/runbook.md#space-runs-out-or-deleted-data-stays
 
       - alert: RewindLeadersUnsteady
         # Fires when leaders change more than three times per partition in ten minutes, and for half an hour after that.
@@ -167,6 +199,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} sees frequent leader changes: check the network and the disks"
+          runbook_url: docs/operate/runbook.md#leaders-keep-changing
 
       - alert: RewindEventsParked
         # Fires when a consumer group has parked (dead-lettered) events.
@@ -174,6 +207,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the consumer group {{ $labels.group }} has parked (dead-lettered) events: `rewind group parked`"
+          runbook_url: docs/operate/runbook.md#a-consumer-group-is-behind
 
       - alert: RewindGroupIdle
         # Fires when a consumer group has partitions that no member consumes.
@@ -182,6 +216,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "partitions are unassigned in the consumer group {{ $labels.group }}: are its members running?"
+          runbook_url: docs/operate/runbook.md#a-consumer-group-is-behind
 
       - alert: RewindGroupBehind
         # Fires when a group's oldest unsettled event is over 15 minutes old; adapt this to your retry delays.
@@ -191,6 +226,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the consumer group {{ $labels.group }} is over 15 minutes behind: `rewind group show`"
+          runbook_url: docs/operate/runbook.md#a-consumer-group-is-behind
 
       - alert: RewindContextFillsUp
         # Fires when a context stores more than 90 % of its limit.
@@ -201,3 +237,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the context {{ $labels.context }} stores over 90 % of its limit: `rewind context usage`"
+          runbook_url: docs/operate/runbook.md#space-runs-out-or-deleted-data-stays

@@ -29,7 +29,9 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: "Prometheus scrapes no Rewind node: the job name must begin with `rewind`"}
+            exp_annotations:
+              summary: "Prometheus does not watch any node: check its targets, job name and token"
+              runbook_url: docs/operate/runbook.md#prometheus-cannot-scrape-a-node
 
   - name: a machine that dies is told, and a restart is not
     interval: 1m
@@ -41,7 +43,62 @@ tests:
         eval_time: 8m
         exp_alerts:
           - exp_labels: {severity: critical, job: rewind, instance: a}
-            exp_annotations: {summary: "a cannot be scraped: it is down, unreachable, or rejects Prometheus' token"}
+            exp_annotations:
+              summary: "a cannot be scraped: it is down, unreachable, or rejects Prometheus' token"
+              runbook_url: docs/operate/runbook.md#a-node-is-down-or-unreachable
+
+  - name: a node that has left is only reported as a stale target, and pages once the cluster misses a node
+    interval: 1m
+    input_series:
+      - {series: 'up{job="rewind", instance="a"}', values: "0x20"}
+      - {series: 'up{job="rewind", instance="b"}', values: "1x20"}
+      - {series: 'rewind_nodes_missing{job="rewind", instance="b"}', values: "0x10 1x10"}
+    alert_rule_test:
+      - {alertname: RewindNodeDown, eval_time: 9m, exp_alerts: []}
+      - alertname: RewindNotWatched
+        eval_time: 9m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rewind, instance: a}
+            exp_annotations:
+              summary: "Prometheus does not watch a: check its targets, job name and token"
+              runbook_url: docs/operate/runbook.md#prometheus-cannot-scrape-a-node
+      - alertname: RewindNodeDown
+        eval_time: 13m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: rewind, instance: a}
+            exp_annotations:
+              summary: "a cannot be scraped: it is down, unreachable, or rejects Prometheus' token"
+              runbook_url: docs/operate/runbook.md#a-node-is-down-or-unreachable
+
+  - name: a partition that stays without a leader pages, and an election does not
+    interval: 1m
+    input_series:
+      - {series: 'rewind_health{job="rewind", instance="a", verdict="unavailable"}', values: "0 1 0x3 1x10"}
+    alert_rule_test:
+      - {alertname: RewindUnavailable, eval_time: 1m, exp_alerts: []}
+      - alertname: RewindUnavailable
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: rewind}
+            exp_annotations:
+              summary: "a partition of rewind has no leader, and accepts no appends: `rewind status` says why"
+              runbook_url: docs/operate/runbook.md#a-majority-is-lost
+
+  - name: a new disk that fills for hours pages only once it has stopped advancing
+    interval: 1m
+    input_series:
+      - {series: 'rewind_ready{job="rewind", instance="a"}', values: "0x200"}
+      - {series: 'rewind_rebuild_progress_ratio{job="rewind", instance="a"}', values: "0+0.00390625x180 0.703125x20"}
+    alert_rule_test:
+      - {alertname: RewindNodeNotReady, eval_time: 2m, exp_alerts: []}
+      - {alertname: RewindNodeNotReady, eval_time: 3h, exp_alerts: []}
+      - alertname: RewindNodeNotReady
+        eval_time: 3h7m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: rewind, instance: a}
+            exp_annotations:
+              summary: "a is not ready: `rewind status` says why"
+              runbook_url: docs/operate/runbook.md#a-replica-is-behind
 
   - name: a loop that stands still is told, and one long turn is not
     interval: 1m
@@ -54,7 +111,9 @@ tests:
         eval_time: 8m
         exp_alerts:
           - exp_labels: {severity: critical, job: rewind, instance: a}
-            exp_annotations: {summary: "a hangs: check its disk, and restart it"}
+            exp_annotations:
+              summary: "a hangs: check its disk, and restart it"
+              runbook_url: docs/operate/runbook.md#power-or-disk-failure
 
   - name: a node that does not serve is told, and an election is not
     interval: 1m
@@ -66,7 +125,9 @@ tests:
         eval_time: 8m
         exp_alerts:
           - exp_labels: {severity: critical, job: rewind, instance: a}
-            exp_annotations: {summary: "a is not ready: `rewind status` says why"}
+            exp_annotations:
+              summary: "a is not ready: `rewind status` says why"
+              runbook_url: docs/operate/runbook.md#a-replica-is-behind
 
   - name: what needs attention for long is told once for the cluster
     interval: 1m
@@ -79,7 +140,9 @@ tests:
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind}
-            exp_annotations: {summary: "stop no node of rewind: `rewind status` says what needs attention"}
+            exp_annotations:
+              summary: "stop no node of rewind: `rewind status` says what needs attention"
+              runbook_url: docs/operate/runbook.md#runbook
 
   - name: a lost key file raises an alert, and one that is being copied does not
     interval: 1m
@@ -91,7 +154,9 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, instance: a, topic: restart}
-            exp_annotations: {summary: "a would not come back after a restart: `rewind status` names the file"}
+            exp_annotations:
+              summary: "a would not come back after a restart: `rewind status` names the file"
+              runbook_url: docs/operate/runbook.md#a-self-check-fails
 
   - name: a certificate that expires soon raises an alert
     interval: 1m
@@ -103,19 +168,24 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, instance: a, topic: certificate}
-            exp_annotations: {summary: "the certificate of a expires soon, or is not valid: replace it"}
+            exp_annotations:
+              summary: "the certificate of a expires soon, or is not valid: replace it"
+              runbook_url: docs/operate/runbook.md#a-self-check-fails
 
-  - name: timestamps a day ahead raise an alert, and a client's minute does not
+  - name: timestamps that are ahead raise an alert, unless the setting clock-lead accepts them
     interval: 1m
     input_series:
-      - {series: 'rewind_timestamps_ahead_seconds{job="rewind", instance="a"}', values: "60x10 86400-60x10"}
+      - {series: 'rewind_timestamps_ahead_seconds{job="rewind", instance="a"}', values: "86400-60x21"}
+      - {series: 'rewind_warnings{job="rewind", instance="a", topic="clock"}', values: "0x10 1x10"}
     alert_rule_test:
       - {alertname: RewindTimestampsAhead, eval_time: 9m, exp_alerts: []}
       - alertname: RewindTimestampsAhead
         eval_time: 20m
         exp_alerts:
-          - exp_labels: {severity: warning, job: rewind, instance: a}
-            exp_annotations: {summary: "event timestamps are far ahead of the clock of a: check the time source"}
+          - exp_labels: {severity: warning, job: rewind, instance: a, topic: clock}
+            exp_annotations:
+              summary: "event timestamps are far ahead of the clock of a: check the time source"
+              runbook_url: docs/operate/runbook.md#a-self-check-fails
 
   - name: lasting overload is told, and wrong versions are not
     interval: 1m
@@ -128,7 +198,9 @@ tests:
         eval_time: 35m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, instance: a, reason: overloaded}
-            exp_annotations: {summary: "a is overloaded: add nodes, or reduce the load"}
+            exp_annotations:
+              summary: "a is overloaded: add nodes, or reduce the load"
+              runbook_url: docs/operate/runbook.md#a-node-is-overloaded
 
   - name: connections that pile up raise an alert before clients are refused
     interval: 1m
@@ -141,7 +213,9 @@ tests:
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, instance: a}
-            exp_annotations: {summary: "a is low on file descriptors: close idle clients, or raise LimitNOFILE"}
+            exp_annotations:
+              summary: "a is low on file descriptors: close idle clients, or raise LimitNOFILE"
+              runbook_url: docs/operate/runbook.md#too-many-connections
 
   - name: a disk that has become slow is told
     interval: 1m
@@ -154,7 +228,9 @@ tests:
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, instance: a}
-            exp_annotations: {summary: "the disk of a takes over 0.1 s for a commit, and appends wait for it"}
+            exp_annotations:
+              summary: "the disk of a takes over 0.1 s for a commit, and appends wait for it"
+              runbook_url: docs/operate/runbook.md#a-node-is-slow
 
   - name: a node that keeps avoiding leadership is told, but not one that did so once
     interval: 1m
@@ -167,7 +243,9 @@ tests:
         eval_time: 12m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, instance: a}
-            exp_annotations: {summary: "a avoids leading: check its disk and its network link, or drain the node"}
+            exp_annotations:
+              summary: "a avoids leading: check its disk and its network link, or drain the node"
+              runbook_url: docs/operate/runbook.md#a-node-is-slow
 
   - name: a disk that fills up is told a day before
     interval: 10m
@@ -180,7 +258,9 @@ tests:
         eval_time: 7h
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, instance: a}
-            exp_annotations: {summary: "the disk of a is nearly full, or will be full within a day: appends will be refused"}
+            exp_annotations:
+              summary: "the disk of a is nearly full, or will be full within a day: appends will be refused"
+              runbook_url: docs/operate/runbook.md#space-runs-out-or-deleted-data-stays
 
   - name: a disk that is nearly full is told without a forecast
     interval: 1m
@@ -192,37 +272,40 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, instance: a}
-            exp_annotations: {summary: "the disk of a is nearly full, or will be full within a day: appends will be refused"}
+            exp_annotations:
+              summary: "the disk of a is nearly full, or will be full within a day: appends will be refused"
+              runbook_url: docs/operate/runbook.md#space-runs-out-or-deleted-data-stays
 
-  - name: an old backup fires one alert for the cluster, and a node that missed a report fires none
+  - name: the nodes' verdict on the backup fires one alert for the cluster, whatever the backup's age
     interval: 1m
     input_series:
-      - {series: 'rewind_backup_age_seconds{job="rewind", instance="a"}', values: "0+60x70 0+60x10"}
-      - {series: 'rewind_backup_age_seconds{job="rewind", instance="b"}', values: "3000+60x81"}
+      - {series: 'rewind_backup_age_seconds{job="rewind", instance="a"}', values: "80000+60x30"}
+      - {series: 'rewind_alert_lines{job="rewind", instance="a", topic="backup"}', values: "0x10 1x10 0x10"}
+      - {series: 'rewind_alert_lines{job="rewind", instance="b", topic="backup"}', values: "1 0x9 1x10 0x10"}
     alert_rule_test:
-      - {alertname: RewindBackupOld, eval_time: 59m, exp_alerts: []}
-      - alertname: RewindBackupOld
-        eval_time: 65m
+      - {alertname: RewindBackupFails, eval_time: 9m, exp_alerts: []}
+      - alertname: RewindBackupFails
+        eval_time: 18m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind}
-            exp_annotations: {summary: "the last backup of rewind is over an hour old: check the log of `rewind backup run`"}
-      - {alertname: RewindBackupOld, eval_time: 75m, exp_alerts: []}
+            exp_annotations:
+              summary: "the backup of rewind is old, damaged or missing: `rewind status` says which"
+              runbook_url: docs/operate/runbook.md#a-backup-fails
+      - {alertname: RewindBackupFails, eval_time: 25m, exp_alerts: []}
 
-  - name: a cluster that wants a backup fires an alert until any node knows of one, and another cluster fires none
+  - name: a host with a majority is told, but not while the replicas are quickly spread
     interval: 1m
     input_series:
-      - {series: 'rewind_backup_max_age_seconds{job="rewind", instance="a"}', values: "3600x80"}
-      - {series: 'rewind_backup_max_age_seconds{job="rewind", instance="b"}', values: "3600x80"}
-      - {series: 'rewind_backup_age_seconds{job="rewind", instance="b"}', values: "_x70 0+60x10"}
-      - {series: 'up{job="rewind-test", instance="c"}', values: "1x80"}
+      - {series: 'rewind_alert_lines{job="rewind", instance="a", topic="host"}', values: "1x30"}
     alert_rule_test:
-      - {alertname: RewindBackupMissing, eval_time: 59m, exp_alerts: []}
-      - alertname: RewindBackupMissing
-        eval_time: 65m
+      - {alertname: RewindHostHoldsMajority, eval_time: 9m, exp_alerts: []}
+      - alertname: RewindHostHoldsMajority
+        eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind}
-            exp_annotations: {summary: "no backup of rewind has ever succeeded: check the log of `rewind backup run`"}
-      - {alertname: RewindBackupMissing, eval_time: 75m, exp_alerts: []}
+            exp_annotations:
+              summary: "one host of rewind has a majority of a partition's replicas: `rewind status` names it"
+              runbook_url: docs/operate/runbook.md#a-zone-holds-a-majority
 
   - name: an overdue deletion fires one alert for the cluster, and one that waits for the weekly run fires none
     interval: 1m
@@ -235,7 +318,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind}
-            exp_annotations: {summary: "data deleted over eight days ago is still in files of rewind: `rewind deletions` says why"}
+            exp_annotations:
+              summary: "data deleted over eight days ago is still in files of rewind: `rewind deletions` says why"
+              runbook_url: docs/operate/runbook.md#space-runs-out-or-deleted-data-stays
       - {alertname: RewindDeletionOverdue, eval_time: 45m, exp_alerts: []}
 
   - name: leaders that never rest are told
@@ -250,7 +335,9 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, instance: a}
-            exp_annotations: {summary: "a sees frequent leader changes: check the network and the disks"}
+            exp_annotations:
+              summary: "a sees frequent leader changes: check the network and the disks"
+              runbook_url: docs/operate/runbook.md#leaders-keep-changing
 
   - name: bursts of leader changes raise one alert, which ends after them
     interval: 1m
@@ -262,7 +349,9 @@ tests:
         eval_time: 28m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, instance: a}
-            exp_annotations: {summary: "a sees frequent leader changes: check the network and the disks"}
+            exp_annotations:
+              summary: "a sees frequent leader changes: check the network and the disks"
+              runbook_url: docs/operate/runbook.md#leaders-keep-changing
       - {alertname: RewindLeadersUnsteady, eval_time: 75m, exp_alerts: []}
 
   - name: partitions without a leader do not lower the limit of leader changes
@@ -283,7 +372,9 @@ tests:
         eval_time: 30m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, instance: a}
-            exp_annotations: {summary: "a keeps restarting: check its log and its memory limit"}
+            exp_annotations:
+              summary: "a keeps restarting: check its log and its memory limit"
+              runbook_url: docs/operate/runbook.md#a-node-does-not-start-or-keeps-crashing
       - {alertname: RewindNodeRestarts, eval_time: 90m, exp_alerts: []}
 
   - name: parked events are told once for the group
@@ -297,7 +388,9 @@ tests:
         eval_time: 7m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, group: default/mailer}
-            exp_annotations: {summary: "the consumer group default/mailer has parked (dead-lettered) events: `rewind group parked`"}
+            exp_annotations:
+              summary: "the consumer group default/mailer has parked (dead-lettered) events: `rewind group parked`"
+              runbook_url: docs/operate/runbook.md#a-consumer-group-is-behind
 
   - name: a group is behind by its oldest event on any node, and not by the sum of their ages
     interval: 1m
@@ -312,7 +405,9 @@ tests:
         eval_time: 22m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, group: default/mailer}
-            exp_annotations: {summary: "the consumer group default/mailer is over 15 minutes behind: `rewind group show`"}
+            exp_annotations:
+              summary: "the consumer group default/mailer is over 15 minutes behind: `rewind group show`"
+              runbook_url: docs/operate/runbook.md#a-consumer-group-is-behind
 
   - name: consumers that are gone are told once for the group, and their restart is not
     interval: 1m
@@ -325,7 +420,9 @@ tests:
         eval_time: 8m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, group: default/mailer}
-            exp_annotations: {summary: "partitions are unassigned in the consumer group default/mailer: are its members running?"}
+            exp_annotations:
+              summary: "partitions are unassigned in the consumer group default/mailer: are its members running?"
+              runbook_url: docs/operate/runbook.md#a-consumer-group-is-behind
 
   - name: a context's bytes are added up over the nodes, its limit is not, and a limit of 0 is none
     interval: 1m
@@ -342,4 +439,6 @@ tests:
         eval_time: 17m
         exp_alerts:
           - exp_labels: {severity: warning, job: rewind, context: orders}
-            exp_annotations: {summary: "the context orders stores over 90 % of its limit: `rewind context usage`"}
+            exp_annotations:
+              summary: "the context orders stores over 90 % of its limit: `rewind context usage`"
+              runbook_url: docs/operate/runbook.md#space-runs-out-or-deleted-data-stays

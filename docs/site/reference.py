@@ -68,12 +68,16 @@ def alerts() -> Iterator[str]:
     conditions = dict(re.findall(r"- alert: (\w+)\n *# Fires when (.*)\.", text))
     (group,) = yaml.safe_load(text)["groups"]
     yield "# Alerts"
-    yield "[`alerts.yml`](../../deploy/monitoring/alerts.yml) has these rules."
-    yield "The [runbook](../operate/runbook.md) says how to respond."
+    yield "[`alerts.yml`](../../deploy/monitoring/alerts.yml) has these rules. Each links to its part of the runbook."
     yield table(
         "alert,severity,fires when,for",
         (
-            (f"`{rule['alert']}`", rule["labels"]["severity"], conditions[rule["alert"]], rule.get("for", ""))
+            (
+                f"[`{rule['alert']}`]({rule['annotations']['runbook_url'].replace('docs/', '../')})",
+                rule["labels"]["severity"],
+                conditions[rule["alert"]],
+                rule.get("for", ""),
+            )
             for rule in group["rules"]
         ),
     )

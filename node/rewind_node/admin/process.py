@@ -31,6 +31,7 @@ from rewind_node.admin.channel import LENGTH, Channel
 from rewind_node.config.options import HttpOptions
 from rewind_node.exits import AddressUnavailableError
 from rewind_node.health.context_usage import context_table
+from rewind_node.health.gauges import measure_status
 from rewind_node.health.readiness import reasons_not_ready, vanished_peers
 from rewind_node.health.status import status
 from rewind_node.keys.certificates import read_certificate
@@ -194,11 +195,15 @@ def snapshot(state: State, *, with_status: bool = True) -> dict[str, Any]:
         for node, each in reports.items()
         if each.status.appended is not None
     }
+    with_document = {}
+    if with_status:
+        measure_status(state, document := status(state))
+        with_document = {"status": document, "contexts": context_table(state)}
     return {
         "ready": not reasons,
         "reasons": reasons,
         "vanished": vanished_peers(state),
-        **({"status": status(state), "contexts": context_table(state)} if with_status else {}),
+        **with_document,
         "metrics": state.metrics.snapshot(),
         "tokens": list(state.map.access.tokens.values()) if state.map else [],
         "tokens_behind": "" if is_map_current(state) else NOT_CURRENT,

@@ -33,7 +33,7 @@ class SnapshotCollector(Collector):
             return
         ready = "1 while the node is ready, as /readyz says."
         yield GaugeMetricFamily(PREFIX + "ready", ready, float(bool(snapshot["ready"])))
-        attention = "Lines of `rewind status` that need attention, as this node sees it; 0 while all is well."
+        attention = "Lines of `rewind status` that need attention, as this node sees it; 0 while any node may stop."
         yield GaugeMetricFamily(PREFIX + "attention_lines", attention, len(snapshot["status"].get("attention", ())))
         metrics = with_contexts(snapshot["metrics"], snapshot.get("contexts"))
         for name, value in metrics["counters"].items():

@@ -138,7 +138,7 @@ def _replica_reasons(state: State) -> list[str]:
         applied = sum(each.applied for each in rebuilding.values())
         percent = 100 * applied // max(1, sum(each.raft.log.last_index for each in rebuilding.values()))
         lines.append(f"votes in {partition_list(sorted(rebuilding))}, but is still building indexes: {percent} %")
-    return lines + _takeover_reasons(state)
+    return lines + [f"taking over from {name}: {partition_list(left)} to go" for name, left in takeovers(state).items()]
 
 
 def _assigned(state: State) -> list[int]:
@@ -164,12 +164,12 @@ def _has_caught_up(state: State, partition: int) -> bool:
     return (partition == CONTROL or _is_voter(replica)) and replica.applied >= confirmation.commit
 
 
-def _takeover_reasons(state: State) -> list[str]:
+def takeovers(state: State) -> dict[str, list[int]]:
     """Return the partitions still to take over from a node with the same name, or from one that this node replaces."""
     cluster_map, me = state.cluster_map, state.me
     if cluster_map.state(me.id) is NodeState.LEAVING:
-        return []
-    lines = []
+        return {}
+    found: dict[str, list[int]] = {}
     control_voters = _control_voters(state)
     for other in cluster_map.nodes.values():
         if other.id == me.id or (other.name != me.name and cluster_map.successor(other.id) != me.id):
@@ -183,8 +183,8 @@ def _takeover_reasons(state: State) -> list[str]:
                 remaining.append(partition)
         if remaining:
             name = f"the former {other.name}" if other.name == me.name else other.name
-            lines.append(f"taking over from {name}: {partition_list(remaining)} to go")
-    return lines
+            found[name] = sorted({*found.get(name, ()), *remaining})
+    return found
 
 
 def _unconnected(state: State) -> str:

@@ -125,6 +125,8 @@ class DeletionProgress:
             row, wanted = files.get(node), placement.replicas.get(node, 0)
             if node not in reports:
                 obstacles[Stage.DOWN].append(node)
+            elif row is None and not wanted:  # It is awaited, but not named: only its report is missing, as in a join.
+                obstacles.setdefault(Stage.COMPACTION, [])
             elif row is None or (wanted and (row.replica != wanted or row.compacted <= gone_snapshot)):
                 obstacles[Stage.NO_SPACE if reports[node].lacks_room else Stage.COMPACTION].append(node)
             elif row.placement != placement.index or row.replica != wanted:

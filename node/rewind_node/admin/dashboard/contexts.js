@@ -37,7 +37,7 @@ function usageCells(usage) {
     cell("stored", share > NEARLY_FULL ? "bad" : "", stored(bytes(usage.bytes)),
       below(usage.max_bytes && stored(`${Math.floor(100 * share)} % of ${bytes(usage.max_bytes)}`))),
     cell("appended", "", counter(bytes(usage.appended_bytes)), below(counter(counted(usage.appends, "append"))),
-      below(usage.rate && `limit ${bytes(usage.rate)}/s`)),
+      below(usage.rate && `limit ${bytes(usage.rate)}/s per node`)),
     cell("read", "", counter(bytes(usage.read_bytes)), below(counter(counted(usage.reads, "read")))),
     cell("refused", "", counter(number(sum(Object.values(usage.refusals))))),
   ];

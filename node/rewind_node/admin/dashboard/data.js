@@ -8,7 +8,9 @@ const isText = event => event.text != null && !event.text.includes("\0");
 const hexOf = data => Array.from(data, byte => hex(byte, 2)).join(" ");
 const dataOf = event => event.text != null ? new TextEncoder().encode(event.text)
   : Uint8Array.from(atob(event.base64), character => character.charCodeAt(0));
-const preview = event => isText(event) ? visible(event.text.slice(0, PREVIEW_MAX)) : hexOf(dataOf(event).subarray(0, PREVIEW_MAX));
+const preview = event => isText(event) ? previewParts(event.text) : [hexOf(dataOf(event).subarray(0, PREVIEW_MAX))];
+const previewParts = text => text.slice(0, PREVIEW_MAX).split(/("(?:[^"\\]|\\.)*"?)/)
+  .map((part, index) => index % 2 ? element("span", "quoted", visible(part)) : visible(part));
 const dataView = event => isText(event) ? textView(event.text) : hexView(dataOf(event));
 
 function isJson(text) {

@@ -3,6 +3,7 @@
 
 const find = id => document.getElementById(id);
 const isVisible = node => node.getClientRects().length > 0;
+const isPointedAt = node => node.matches(":hover") && !matchMedia("(pointer: coarse)").matches; // a tap leaves :hover behind
 
 function element(name, className, ...children) {
   const made = document.createElement(name);

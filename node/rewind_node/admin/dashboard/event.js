@@ -49,7 +49,7 @@ function summaryOf(event) {
   if (event.error) return element("i", "quiet", "deleted or expired");
   if (event.erased) return element("i", "quiet", "erased");
   const hasNilId = /^[0-]+$/.test(event.id); // an erasure of other fields than `$id` leaves no mark on the event
-  return element("code", "", ...hasNilId ? [element("i", "", "fields erased"), " "] : [], preview(event));
+  return element("code", "", ...hasNilId ? [element("i", "", "fields erased"), " "] : [], ...preview(event));
 }
 
 function eventRow(event, list, ...notes) {

@@ -1,7 +1,7 @@
 // The list of events: a context's latest, those of a stream, those that match a search, or those of a group.
 //
-// The list follows new events, unless that would move what the user is reading. It is then held: it keeps its first
-// event, is read again from there, and offers the newer ones.
+// The list follows new events, unless that would move what the user is reading or pointing at. It is then held: it keeps
+// its first event, is read again from there, and offers the newer ones.
 //
 // "until" is in the browser's time zone, and goes by the time of the append, or of the import. A search works for about
 // five seconds at most, and then offers to go on. A tag has an index, but a search for a rare type may have to be
@@ -18,12 +18,12 @@ function eventsQuery() {
 
 function isHeld({place}) {
   const list = find("events"), selection = getSelection();
-  return !find("follow").checked || place.pageCount > 1 || place.opened.size > 0
+  return !find("follow").checked || place.pageCount > 1 || place.opened.size > 0 || isPointedAt(list)
     || visit.scroll?.page > 0 || list.getBoundingClientRect().top < 0 || list.querySelector(":focus-visible")
     || (!selection.isCollapsed && list.contains(selection.anchorNode));
 }
 
-// Returns the `pages`, whether there are newer events than those, and the `whole` events that are open, by address.
+// Returns the `pages`, the count of `newer` events as text, and the `whole` events that are open, by address.
 async function loadEvents(pane, signal, kept) {
   const {query, place} = pane;
   const list = query.group ? {pages: await readGroup(query, signal)} : await readList(pane, signal, kept);
@@ -44,15 +44,21 @@ async function loadEvents(pane, signal, kept) {
 async function readList(pane, signal, kept) {
   const {query, place} = pane, read = from => get(query.stream ? "events" : "latest", {...query, ...from}, signal);
   const readAfter = page => read(query.stream ? {version: page.events.at(-1).version - 1} : {before: page.next});
-  let {pages, hasNewer} = kept ?? {pages: [await read({})], hasNewer: false};
+  let {pages, newer} = kept ?? {pages: [await read({})], newer: ""};
   if (!kept && place.first && pages[0].events[0]?.time > place.first.time && isHeld(pane)) {
     const held = await read(query.stream ? {version: place.first.version} : {until: place.first.time});
-    if (held.events.length || held.more) [pages, hasNewer] = [[held], true];
+    if (held.events.length || held.more) [pages, newer] = [[held], newerText(pages[0], place.first, query)];
   }
   pages = await pane.readPages(pages, readAfter);
   // A search gets less far on a busier node, but must reach the events that it had found.
   while (pages.at(-1).searched_to > place.last?.time) pages.push(await readAfter(pages.at(-1)));
-  return {pages, hasNewer};
+  return {pages, newer};
+}
+
+function newerText({events, more}, first, {stream}) {
+  const count = events.filter(event => event.time > first.time).length, isWhole = count < events.length || !more;
+  if (stream && !isWhole && events[0].version - first.version >= count) return counted(events[0].version - first.version, "newer event");
+  return atLeast(counted(count, "newer event"), isWhole);
 }
 
 function drawEvents(pane) {
@@ -63,8 +69,8 @@ function drawEvents(pane) {
   find("filter").hidden = Boolean(stream || group);
   find("version").hidden = !stream;
   find("newest").hidden = find("following").hidden = Boolean(group);
-  find("newest").textContent = data?.hasNewer ? "Newer events" : "Newest";
-  find("newest").classList.toggle("offered", Boolean(data?.hasNewer));
+  find("newest").textContent = data?.newer || "Newest";
+  find("newest").classList.toggle("offered", Boolean(data?.newer));
   const title = stream || (group ? `Group ${group}` : isSearch ? "Matching events" : "Latest events");
   const about = stream && first ? `version ${number(first.version)} · ${context} · partition ${first.partition}` : context;
   fill(find("stream"), query ? [named(title)] : []);

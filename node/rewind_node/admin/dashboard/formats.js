@@ -13,10 +13,13 @@ const visible = text => text.replace(CONTROL_CHARACTERS, character => `\\u${hex(
 const milliseconds = value => `${number(+value.toPrecision(2))} ms`;
 const localTime = time => new Date(time).toLocaleString("sv"); // ISO format, in the browser's time zone
 
+// Rounds as `format_bytes` does for the commands.
 function bytes(count) {
   if (count == null) return UNKNOWN;
-  const rounded = +count.toPrecision(3), power = Math.min(4, Math.floor(Math.log10(rounded || 1) / 3));
-  return `${number(rounded / 1000 ** power)} ${["B", "kB", "MB", "GB", "TB"][power]}`;
+  if (count < 1e3) return `${count} B`;
+  if (count <= 999e3) return `${Math.ceil(count / 1e3)} kB`;
+  if (count < 1e9) return `${Math.ceil(count / 1e6)} MB`;
+  return `${count < 100e9 ? (count / 1e9).toFixed(1) : number(Math.round(count / 1e9))} GB`;
 }
 
 function duration(seconds) {

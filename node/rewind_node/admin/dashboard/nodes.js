@@ -1,7 +1,6 @@
 // The cards of the nodes.
 
 const TIGHT = 0.85; // the used share of a node's disk space above which the bar warns
-const CERTIFICATE_WARNING_S = 30 * 86400;
 
 const nodeName = node => visible(node.former ? `former ${node.name}` : node.name);
 const isAway = node => node.state === "down" || node.state === "unresponsive";
@@ -53,7 +52,7 @@ function keys({fingerprint, secret, certificate_expires_s: expires} = {}) {
   const until = left > 0 ? `expires in ${duration(left)}` : `expired ${duration(-left)} ago`;
   return [
     ...fingerprint ? [pair("key", secret ? `${fingerprint} (${secret})` : fingerprint)] : [],
-    ...expires ? [pair("certificate", until, left < CERTIFICATE_WARNING_S ? "bad" : "")] : []];
+    ...expires ? [pair("certificate", until, left > 0 ? "" : "bad")] : []]; // the node decides when to warn
 }
 
 function nodeCard(node, status) {

@@ -58,7 +58,10 @@ class Pane {
     this.#showAge();
   }
 
+  // Reads the data, except what is `kept`. That does not put off its refresh, and is not kept once the refresh is due.
   async read(kept = null) {
+    const dueAt = this.#dueAt;
+    if (Date.now() >= dueAt) kept = null;
     this.expire();
     const {signal} = this.#reading = new AbortController(), beganAt = Date.now();
     try {
@@ -67,7 +70,7 @@ class Pane {
       Object.assign(this, {data, error: null});
       this.#reading = null;
       if (!kept) this.#readAt = beganAt - (data.age_ms ?? 0);
-      this.#dueAt = beganAt + this.pauseMs(Date.now() - beganAt);
+      this.#dueAt = kept ? dueAt : beganAt + this.pauseMs(Date.now() - beganAt);
       this.draw(this);
     } catch (error) {
       if (!signal.aborted) this.fail(error);

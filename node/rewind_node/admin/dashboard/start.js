@@ -40,6 +40,8 @@ function followLink(event) {
 }
 
 find("plot").onpointermove = find("plot").onpointerleave = point;
+find("events").onpointerleave = () => eventsPane.data?.newer && !isHeld(eventsPane) && eventsPane.expire();
+find("streams").onpointerleave = () => drawStreams(streamsPane);
 find("context").onchange = () => go(addressOf({context: find("context").value}));
 find("prefix").oninput = () => searchAfter(TYPING_MS);
 find("search").onsubmit = () => searchAfter(0);
@@ -51,6 +53,7 @@ find("follow").onchange = () => find("follow").checked && goToNewest();
 find("unlock").onsubmit = () => {
   token = find("token").value.trim();
   find("unlock").reset();
+  find(`to-${view()}`).focus(); // the form is about to go, and takes the focus back if the token is refused
   menuPane.show(null); // all that the last token has read goes
   arrive();
 };

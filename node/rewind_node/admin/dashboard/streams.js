@@ -23,7 +23,9 @@ function drawMenu({data, error}) {
 // Asks for a token while the present one is unknown, or may not read what the address names.
 function drawUnlock() {
   const isRefused = [menuPane, streamsPane, eventsPane].some(pane => isRefusal(pane.error));
+  const wasHidden = find("unlock").hidden;
   find("unlock").hidden = !isRefused && menuPane.data?.contexts.length !== 0;
+  if (wasHidden && !find("unlock").hidden && token && document.activeElement === find(`to-${view()}`)) find("token").focus();
 }
 
 async function loadStreams(pane, signal, kept) {
@@ -40,13 +42,22 @@ function drawStreams(pane) {
   drawUnlock();
 }
 
+// Leaves out the new streams that would move a row which is shown.
+function withoutInserted(streams) {
+  const shown = new Set(Array.from(find("streams").querySelectorAll("a"), row => row.dataset.key));
+  const last = streams.findLastIndex(({stream}) => shown.has(stream));
+  return streams.filter(({stream}, index) => index > last || shown.has(stream));
+}
+
 function streamRows(pages, {context, prefix}, current) {
-  const rows = pages.flatMap(page => page.streams).map(({stream, version}) => {
+  const all = pages.flatMap(page => page.streams), streams = isPointedAt(find("streams")) ? withoutInserted(all) : all;
+  const rows = streams.map(({stream, version}) => {
     const row = link(addressOf({context, prefix, stream}), "ends", named(stream), element("span", "quiet", number(version)));
     row.setAttribute("aria-current", stream === current);
     return keyed(stream, row);
   });
   rows.unshift(...missingHints("Streams", pages));
+  if (streams.length < all.length) rows.push(hint(`${counted(all.length - streams.length, "new stream")} will appear.`));
   if (pages.at(-1).more) {
     if (!pages.at(-1).streams.length) rows.push(hint("Only deleted or expired streams were found so far."));
     rows.push(streamsPane.moreButton("More streams", pages));

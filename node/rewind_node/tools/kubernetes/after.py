@@ -24,7 +24,7 @@ def run(job: Job) -> None:
     _finish_scale_in(job)
     if job.release.users:
         job.wait(lambda: _outcome(job, f"{job.release.name}-users-{job.release.digest}", if_gone=users.run))
-    # With `backup-max-age`, a restored cluster is not well, and no pod could restart, until it has a backup.
+    # A new or restored cluster gets its backup before any pod restarts.
     if "backup" in job.release.users:
         job.wait(lambda: _first_backup(job))
     job.wait(lambda: _replace_next(job, restarts_ready=True))

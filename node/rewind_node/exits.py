@@ -4,7 +4,7 @@
     ├── UsageError                   2  an option is missing, wrong or contradicts another
     ├── AddressUnavailableError      3  one of the addresses is in use, or not there yet
     ├── ForeignClusterError          5  the data directory belongs to another cluster
-    └── RemovedNodeError             8  the cluster has removed this node for ever
+    └── RemovedNodeError             8  the cluster has removed this node, or was itself replaced
 
 Codes 4, 6 and 7 belong to storage errors; see `rewind_node.storage.base.errors`.
 
@@ -45,6 +45,6 @@ class ForeignClusterError(NodeExit):
 
 
 class RemovedNodeError(NodeExit):
-    """The cluster has removed this node, which can never come back: others have its data."""
+    """The cluster has removed this node, or a switch has replaced the cluster: others have the data."""
 
     code = 8

@@ -5,6 +5,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import yaml
 from manual import block, manual_text
 
 from rewind.gateway.metrics import RESPONSES, SECONDS
@@ -33,6 +34,17 @@ def test_the_sample_serves_three_machines_that_differ_in_its_first_two_lines(sam
         assert (options.name, options.labels) == (name, {"zone": zone})
         assert options.peer_advertise in options.seeds
         assert (options.advertise, options.http_advertise) == (f"{name}:7070", f"{name}:7072")
+
+
+def test_each_alert_links_to_a_section_of_the_runbook_that_names_it() -> None:
+    (group,) = yaml.safe_load((DEPLOY / "monitoring/alerts.yml").read_text("utf-8"))["groups"]
+    parts = re.findall(r"^#+ ([^\n]+)\n(.*?)(?=^#|\Z)", manual_text("runbook.md"), re.MULTILINE | re.DOTALL)
+    sections = {
+        "docs/operate/runbook.md#" + title.lower().replace(",", "").replace(" ", "-"): text for title, text in parts
+    }
+
+    for rule in group["rules"]:
+        assert f"`{rule['alert']}`" in sections[rule["annotations"]["runbook_url"]]
 
 
 def test_alerts_and_the_guide_name_only_metrics_that_exist() -> None:

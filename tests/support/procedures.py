@@ -21,11 +21,7 @@ def steps_of(procedure):
     shared = _text(CHECKLIST).partition(f"\n## {anchor.replace('-', ' ').capitalize()}")[2]
     steps = re.findall(r"^\d+\. \*\*(.+?)\.?\*\*(.*?)(?=^\S|\Z)", own + shared, re.MULTILINE | re.DOTALL)
     assert len(steps) == len(re.findall(r"^\d+\. ", own + shared, re.MULTILINE))
-    return [
-        (title, re.findall(r"<!-- block: (\S+) -->", text))
-        for title, text in steps
-        if re.findall(r"^ \(only after a (\w+)\)", text) in ([], [procedure])
-    ]
+    return [(title, re.findall(r"<!-- block: (\S+) -->", text)) for title, text in steps]
 
 
 def last_command(procedure):

@@ -1,122 +1,175 @@
 """`rewind checklist` and `rewind confirm`: the last command of a restore, a switch, a split and a recovery.
 
-The checklist reads from the status whatever the cluster can show. The other steps count once they are confirmed.
+The checklist fails for what the status or the old nodes show to be missing. It prints the steps that nothing shows, and
+records no promise about them. Only a step whose line stays in the status needs a confirmation.
 """
 
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 from datetime import datetime
 
 import click
 
 from rewind.cli.cluster_operator import ClusterOperator, Operation, Status
-from rewind.cli.options import Options, pass_options, print_json
+from rewind.cli.old_nodes import ask_old_nodes
+from rewind.cli.options import Options, pass_options, print_json, zoned_time
 from rewind.cli.output import escape_text
 from rewind.cli.status import EXIT_NOT_WELL, NOT_REPORTED, wait_until_well
-from rewind.errors import DeadlineExceeded, Unavailable
+from rewind.errors import DeadlineExceeded, InvalidArgument, Unavailable
+from rewind.urls import parse_addresses
 from rewind_cluster.checklist import VERB
 from rewind_cluster.control_records import Step
-from rewind_cluster.names import shown
 from rewind_cluster.util.formatting import parse_iso_time
 
-_AFTER_A_LOSS = (Step.DELETIONS, Step.REACTORS, Step.READ_MODELS)
-_IN_SERVICE = (Step.APPLICATIONS, Step.BACKUP, Step.STANDBYS)
-PROCEDURES = {
-    "restore": (Step.OLD_NODES, *_AFTER_A_LOSS, *_IN_SERVICE),
-    "switch": (Step.OLD_NODES, *_IN_SERVICE),
-    "split": (Step.OLD_NODES, *_IN_SERVICE),
-    "recovery": (Step.OLD_BACKUP, *_AFTER_A_LOSS, *_IN_SERVICE),
-}
-TASKS = {
-    Step.OLD_NODES: "check that the old nodes are stopped, and after a switch or a split that they have nothing newer",
+PROCEDURES = ("restore", "switch", "split", "recovery")
+ON_OTHER_MACHINES = ("restore", "switch")
+WITH_LOSS = ("restore", "recovery")
+UNSEEN_TASKS = {
+    Step.OLD_NODES: "make sure that `rewind-node check-stopped` has passed on every old node",
     Step.OLD_BACKUP: "no seed was restored from a backup, so check that none has events which the recovery has lost",
     Step.DELETIONS: "repeat the erasures, deletions and revocations that were undone or lost",
     Step.REACTORS: "reset the groups of reactors, and never those of effects",
     Step.READ_MODELS: "rebuild the read models",
-    Step.APPLICATIONS: "no group has a member, so start the applications, with credentials for this cluster",
-    Step.BACKUP: "this cluster has no backup, so take one, unless you keep none",
+    Step.APPLICATIONS: "start the applications, with credentials for this cluster",
     Step.STANDBYS: "start any standbys over, because they follow the old cluster and keep what this one erases",
 }
 
+Line = tuple[str, str]  # a step's name and a text
+
+
+@dataclass(slots=True)
+class _Findings:
+    """The checklist's lines. The fields are the keys of its JSON."""
+
+    checked: list[Line] = field(default_factory=list)
+    unchecked: list[Line] = field(default_factory=list)
+    missing: list[Line] = field(default_factory=list)
+
+
+def _addresses(_context: click.Context, _parameter: click.Parameter, text: str | None) -> tuple[str, ...]:
+    try:
+        return parse_addresses(text.replace(",", " ").split()) if text else ()
+    except InvalidArgument as error:
+        raise click.BadParameter(str(error)) from None
+
 
 @click.command(short_help="Check that no step of a restore or recovery is missing.")
-@click.argument("procedure", type=click.Choice(list(PROCEDURES)))
+@click.argument("procedure", type=click.Choice(PROCEDURES))
 @click.argument("cluster_id", metavar="ID")
-@click.argument("time", required=False)
+@click.argument("time", required=False, callback=zoned_time)
+@click.argument("old", required=False, callback=_addresses)
 @pass_options
-def checklist(options: Options, procedure: str, cluster_id: str, time: str | None) -> int:
-    """Exit with 1 and name the missing steps, unless a restore, switch, split or recovery is complete.
+def checklist(options: Options, procedure: str, cluster_id: str, time: datetime | None, old: tuple[str, ...]) -> int:
+    """Exit with 1 and name the steps of a restore, switch, split or recovery that are seen to be missing.
 
-    ID is that of the old cluster. TIME is the one to which the seeds were restored, and a recovery has none. Once no
-    other step is missing, the command waits as `rewind status --wait` does.
+    ID is that of the old cluster. TIME is the one to which the seeds were restored, and a recovery has none. OLD lists
+    the old nodes' addresses for clients, as HOST:PORT,…. A restore and a switch need it, and only this cluster may
+    accept connections there. Run the command on a machine that could reach the old nodes.
 
-    The cluster itself shows where it comes from, that it has a backup, and that a group has a member. Record any other
-    step with `rewind confirm`.
+    The status shows where the cluster comes from, whether it has a backup, and whether a group has a member. Once
+    nothing else is missing, the command waits as `rewind status --wait` does. It prints the steps that it cannot see
+    as `unchecked`.
 
-    JSON keys: procedure, missing (step, text).
+    JSON keys: procedure, and the lists checked, unchecked and missing (step, text).
     """
     if (time is None) != (procedure == "recovery"):
         raise click.UsageError("give the TIME to which the seeds were restored, except after a recovery")
-    try:
-        until = None if time is None else parse_iso_time(time)
-    except ValueError:
-        raise click.UsageError(f"{shown(time)} is not an ISO time such as 2026-05-01T12:00:00Z") from None
+    findings = _Findings()
     try:
         with ClusterOperator(options.target) as operator:
             status = operator.health()
-            missing, is_well = list(_missing_steps(status, procedure, cluster_id, until)), not status["attention"]
-            if not missing and not status["origin"]["is_unconfirmed"]:  # Waiting would not end that.
-                status, is_well = wait_until_well(operator, options.timeout_s)
-        missing += [] if is_well else [("status", line) for line in status["attention"] or [NOT_REPORTED]]
+            findings.missing += _wrong_origin(status, procedure, cluster_id, time)
+            if not findings.missing:
+                _check_old_nodes(findings, options, status, procedure, old)
+                _check_status(findings, options, operator, status, procedure)
     except (DeadlineExceeded, Unavailable) as error:
-        missing = [("nodes", f"start the nodes: {error}")]
-    if options.as_json:
-        print_json({"procedure": procedure, "missing": [{"step": step, "text": text} for step, text in missing]})
-    else:
-        lines = [f"missing: {step}: {text}" for step, text in missing] or [f"the {procedure} is complete"]
-        click.echo("\n".join(map(escape_text, lines)))
-    return EXIT_NOT_WELL if missing else 0
+        findings.missing.append(("nodes", f"start the nodes: {error}"))
+    _print(options, procedure, findings)
+    return EXIT_NOT_WELL if findings.missing else 0
 
 
-def _missing_steps(
-    status: Status, procedure: str, cluster_id: str, until: datetime | None
-) -> Iterator[tuple[str, str]]:
-    """Yield the name and the task of each step that a status does not show as done."""
+def _wrong_origin(status: Status, procedure: str, cluster_id: str, until: datetime | None) -> Iterator[Line]:
+    """Yield a line if the cluster did not begin as the procedure should have made it."""
     origin, kind = status["origin"], "recovery" if procedure == "recovery" else "restore"
     if status["cluster_id"] is None:
         yield "nodes", "start all seeds, which have not bootstrapped a cluster yet"
-        return
-    if origin is None or (origin["kind"], origin["source_cluster"]) != (kind, cluster_id):
+    elif origin is None or (origin["kind"], origin["source_cluster"]) != (kind, cluster_id):
         actual = f"the {origin['kind']} of cluster {origin['source_cluster']}" if origin else "empty disks"
         yield kind, f"cluster {status['cluster_id']} began with {actual}, not with the {kind} of cluster {cluster_id}"
-        return
-    if until is not None and parse_iso_time(origin["time"]) != until:
+    elif until is not None and parse_iso_time(origin["time"]) != until:
         yield kind, f"the seeds were restored to {origin['time']}, not to this TIME"
-    if procedure == "split" and origin["split"] == 1:
+    elif procedure == "split" and origin["split"] == 1:
         yield kind, "the seeds were restored without --split"
-    is_shown = {
-        Step.OLD_BACKUP: origin["restored_until"] is not None,
-        Step.REACTORS: not status["groups"] and not status["attention"],
-        Step.APPLICATIONS: any(row["members"] for row in status["groups"]),
-        Step.BACKUP: status["backup"] is not None,
+
+
+def _check_old_nodes(
+    findings: _Findings, options: Options, status: Status, procedure: str, old: tuple[str, ...]
+) -> None:
+    if not old and procedure in ON_OTHER_MACHINES:
+        findings.missing.append((Step.OLD_NODES, "give their addresses for clients after TIME, as HOST:PORT,…"))
+    for is_off, text in ask_old_nodes(options.target, old, status["cluster_id"]):
+        (findings.checked if is_off else findings.missing).append((Step.OLD_NODES, text))
+
+
+def _check_status(
+    findings: _Findings, options: Options, operator: ClusterOperator, status: Status, procedure: str
+) -> None:
+    """Add the steps that the status shows as missing, and those that it cannot show."""
+    has_reported = True
+    if not findings.missing and not any(_missing_in_service(status)) and not status["origin"]["is_unconfirmed"]:
+        status, has_reported = wait_until_well(operator, options.timeout_s)  # Waiting would end none of the above.
+    findings.missing += _missing_in_service(status)
+    lines = [*status["attention"], *status["alerts"]] or ([] if has_reported else [NOT_REPORTED])
+    findings.missing += [("status", line) for line in lines]
+    origin, has_loss, has_groups = status["origin"], procedure in WITH_LOSS, bool(status["groups"])
+    applies = {
+        Step.OLD_NODES: not has_loss,
+        Step.OLD_BACKUP: origin["restored_until"] is None,
+        Step.DELETIONS: has_loss,
+        Step.REACTORS: procedure == "restore" and has_groups,  # After a recovery, the status has its line.
+        Step.READ_MODELS: has_loss,
+        Step.APPLICATIONS: not has_groups,
+        Step.STANDBYS: True,
     }
-    for step in PROCEDURES[procedure]:
-        if not is_shown.get(step) and step not in origin["confirmed"]:
-            how = "If this does not apply" if step in (Step.APPLICATIONS, Step.BACKUP) else "Then"
-            yield step.value, f"{TASKS[step]}. {how}, run: rewind confirm {step}"
+    unseen = (step for step in UNSEEN_TASKS if applies[step] and step not in origin["confirmed"])
+    findings.unchecked += [(step, UNSEEN_TASKS[step]) for step in unseen]
 
 
-@click.command(short_help="Record that steps of a restore or recovery are done.")
-@click.argument("steps", nargs=-1, required=True, metavar="STEP…", type=click.Choice([step.value for step in Step]))
+def _missing_in_service(status: Status) -> Iterator[Line]:
+    """Yield a line if no application or no backup has reached the cluster, unless 0.13.0 has recorded that as right."""
+    confirmed, groups = status["origin"]["confirmed"], status["groups"]
+    if groups and not any(row["members"] for row in groups) and Step.APPLICATIONS not in confirmed:
+        yield Step.APPLICATIONS, "no group has a member: start the applications, and repeat this while one consumes"
+    # Nodes of 0.13.0 send no `alert_topics`, and show `never` by default.
+    keeps_none = "alert_topics" in status and status["settings"]["backup-max-age"] == "never"
+    if status["backup"] is None and not keeps_none and Step.BACKUP not in confirmed:
+        yield Step.BACKUP, "take one, or if you keep none, run: rewind settings backup-max-age never"
+
+
+def _print(options: Options, procedure: str, findings: _Findings) -> None:
+    kinds = {"checked": findings.checked, "unchecked": findings.unchecked, "missing": findings.missing}
+    if options.as_json:
+        lists = {kind: [{"step": str(step), "text": text} for step, text in lines] for kind, lines in kinds.items()}
+        print_json({"procedure": procedure, **lists})
+        return
+    for kind, lines in kinds.items():
+        for step, text in lines:
+            click.echo(escape_text(f"{kind}: {step}: {text}"))
+    if not findings.missing:
+        click.echo(f"the {procedure} is complete once you have done the unchecked steps")
+
+
+@click.command(short_help="Record that the reactors' groups are reset after a recovery.")
+@click.argument("step", type=click.Choice([Step.REACTORS.value]))
 @pass_options
-def confirm(options: Options, steps: tuple[str, ...]) -> None:
-    """Record that you have done some steps after a restore or a recovery, or that they do not apply.
+def confirm(options: Options, step: str) -> None:
+    """Record that you have reset the groups of reactors after a recovery, which ends that line of the status.
 
-    STEP is old-nodes, old-backup, deletions, reactors, read-models, applications, backup or standbys.
-    `rewind checklist` says what each asks for. This command does none of them.
+    This command resets no group. A paused retention is confirmed by setting or lifting it.
     """
     with ClusterOperator(options.target) as operator:
-        operator.operate(Operation(VERB, {"steps": ",".join(steps)}), dry_run=False)
+        operator.operate(Operation(VERB, {"steps": step}), dry_run=False)
     if options.as_json:
-        print_json({"confirmed": list(steps)})
+        print_json({"confirmed": [step]})
     else:
-        click.echo(f"confirmed: {', '.join(steps)}")
+        click.echo(f"confirmed: {step}")

@@ -100,7 +100,7 @@ class UndoneChanges:
         retentions = self._lengthened and not ends_retention
         return (
             f"this restore would undo later {named}. Choose a later time, or add --undo-protections, which lists them "
-            "all for you to repeat" + (". Add --no-retention, so that no restored event expires" if retentions else "")
+            "all for you to repeat" + (". Add --no-retention, which pauses all retention" if retentions else "")
         )
 
     def deletions(self) -> tuple[UndoneDeletion, ...]:

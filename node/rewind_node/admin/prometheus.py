@@ -13,6 +13,8 @@ from prometheus_client.registry import Collector
 
 from rewind_node.base.metrics import DEFINITIONS, PREFIX, Definition, with_contexts
 
+SNAPSHOT_AGE_MAX_S = 5.0  # The loop publishes about once a second. After this long it counts as hung.
+
 
 class SnapshotCollector(Collector):
     """A Prometheus collector. `read` returns the last snapshot (None before the first) and its age in seconds."""
@@ -31,15 +33,17 @@ class SnapshotCollector(Collector):
         yield GaugeMetricFamily(PREFIX + "snapshot_age_seconds", age, age_s)
         if snapshot is None:
             return
+        is_alive = age_s <= SNAPSHOT_AGE_MAX_S
         ready = "1 while the node is ready, as /readyz says."
-        yield GaugeMetricFamily(PREFIX + "ready", ready, float(bool(snapshot["ready"])))
+        yield GaugeMetricFamily(PREFIX + "ready", ready, float(is_alive and bool(snapshot["ready"])))
         attention = "Lines of `rewind status` that need attention, as this node sees it; 0 while any node may stop."
         yield GaugeMetricFamily(PREFIX + "attention_lines", attention, len(snapshot["status"].get("attention", ())))
         metrics = with_contexts(snapshot["metrics"], snapshot.get("contexts"))
         for name, value in metrics["counters"].items():
             yield _numbers(CounterMetricFamily, _definition("counter", name), value)
         for name, value in metrics["gauges"].items():
-            yield _numbers(GaugeMetricFamily, _definition("gauge", name), value)
+            if is_alive or name != PREFIX + "health":
+                yield _numbers(GaugeMetricFamily, _definition("gauge", name), value)
         for name, value in metrics["histograms"].items():
             yield _histogram(_definition("histogram", name), value)
 

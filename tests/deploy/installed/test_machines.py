@@ -47,7 +47,6 @@ rm -r /var/lib/apt/lists
 AS_OPERATOR = "REWIND_SERVERS=b.example:7070 REWIND_CREDENTIALS=/root/cluster.key /opt/rewind/bin/"
 BACKUPS = "/mnt/backups"
 BACKUP_AGE = "rewind_backup_age_seconds"
-BACKUP_MAX_AGE = "rewind_backup_max_age_seconds"
 # An import of `ctypes` asks for this page, and goes on if it is refused.
 PAGE_OF_CTYPES = "mmap(NULL, 4096, PROT_READ|PROT_WRITE|PROT_EXEC"
 CONSUMER = """
@@ -158,7 +157,7 @@ def test_each_series_that_an_alert_queries_exists(machines: Machines) -> None:
     selectors = set(re.findall(r"\b(?:up|rewind_\w+)\b(?:{.*?})?", " ".join(alert_rules().values())))
 
     assert len(selectors) > 10
-    for selector in selectors - {BACKUP_AGE, BACKUP_MAX_AGE}:  # These appear with backups, and are checked there.
+    for selector in selectors - {"rewind_rebuild_progress_ratio"}:  # That appears only during a rebuild.
         machines.wait_answered(selector)
 
 
@@ -170,11 +169,11 @@ def test_prometheus_sees_a_machine_die_and_come_back(machines: Machines) -> None
     down, attention = alert_rules()["RewindNodeDown"], alert_rules()["RewindNeedsAttention"]
 
     machines.nodes["c.example"].kill()
-    machines.wait_answered(f'{down} and up{{instance="c.example:7072"}}')
+    machines.wait_answered(f'({down}) and up{{instance="c.example:7072"}}')
     machines.wait_answered(attention)
 
     machines.start("c.example")
-    machines.wait_answered(f"absent({down} or {attention})")
+    machines.wait_answered(f"absent(({down}) or {attention})")
 
 
 @cache
@@ -244,7 +243,7 @@ def test_the_backup_unit_keeps_to_its_confinement_and_the_machines_are_restored_
     machines.wait_well()
     events = operator.shell(f"{AS_OPERATOR}rewind --json read order-1")
     operator.shell(*expect_backups)
-    machines.wait_answered(alert_rules()["RewindBackupMissing"])
+    machines.wait_answered(alert_rules()["RewindBackupFails"])
 
     back_up = partial(
         operator.shell,

@@ -131,8 +131,9 @@ def test_new_events_streams_and_contexts_appear(page, operator):
 
 def test_a_full_context_and_a_deleted_one_are_shown_as_they_are_now(page, operator):
     operator.admin("context", "create", f"{operator.context}-old")
-    operator.admin("context", "limit", operator.context, "--max-bytes", "10kB")
+    operator.admin("context", "limit", operator.context, "--max-bytes", "10kB", "--rate", "1MB")
     page.click("#to-contexts")
+    expect(page.locator("[data-column=appended]").first).to_contain_text("limit 1 MB/s per node")
     expect(page.locator("[data-column=stored]")).to_contain_text(["0 % of 10 kB", "0 B"])
 
     def is_refused():
@@ -279,8 +280,81 @@ def test_a_refresh_keeps_the_scroll_position_the_focus_the_selection_and_what_is
     expect(page.locator("summary i")).to_have_text(["erased"])
     assert page.evaluate(place) == before
     assert (before[0] > 0, before[2:]) == (True, ["10", "Half typ"])
-    page.get_by_role("button", name="Newer events").click()
+    page.get_by_role("button", name="6 newer events").click()
     expect(page.locator("summary b").first).to_have_text("$erased")
+
+
+@pytest.mark.parametrize(("address", "many"), [("#events?latest=1", "≥ 50"), ("#events?stream=counter", "64")])
+def test_new_events_wait_while_the_pointer_is_over_the_list_but_erased_content_goes(page, operator, address, many):
+    operator.append("counter", numbered(5))
+    page.goto(address)
+    (row := page.locator("summary code", has_text="3")).hover()
+    box = row.bounding_box()
+
+    operator.append("counter", numbered(3, 6))
+    operator.call(lambda store: store.erase("counter", [5]))
+    refresh(page)
+    expect(page.locator("#newest")).to_have_text("4 newer events")
+    expect(page.locator("summary").first).to_contain_text("erased")
+    operator.append("counter", numbered(60, 9))
+    refresh(page)
+    expect(page.locator("#newest")).to_have_text(f"{many} newer events")
+
+    page.mouse.click(box["x"] + 5, box["y"] + 5)
+    expect(page.locator(".event pre")).to_have_text("3")
+    page.mouse.click(box["x"] + 5, box["y"] + 5)
+    page.mouse.move(0, 0)
+    expect(page.locator("summary code").first).to_have_text("68")
+
+
+def test_new_streams_wait_while_the_pointer_is_over_their_list(page, operator):
+    operator.append("b", PERSON)
+    page.hover("#streams a")
+
+    operator.append("a", PERSON)
+    refresh(page)
+
+    expect(page.locator("#streams > *")).to_have_text(["b1", "1 new stream will appear."])
+    page.mouse.move(0, 0)
+    expect(page.locator("#streams bdi")).to_have_text(["a", "b"])
+
+
+def test_asking_for_older_events_does_not_put_off_the_refresh_of_the_others(page, operator):
+    operator.append("person", [*numbered(6 * PAGE), PERSON])
+    page.goto("#events?stream=person")
+    expect(page.locator("summary").first).to_contain_text("Ada")
+    page.evaluate("""() => {
+        const now = Date.now();
+        Object.assign(window, {passedMs: 0});
+        Date.now = () => now + passedMs;
+    }""")
+    refresh(page)
+    page.get_by_text("Older events").click()
+    expect(page.locator("summary")).to_have_count(2 * PAGE)
+
+    operator.call(lambda store: store.erase_fields("person", [6 * PAGE + 1], ["name"]))
+    for count in 3, 4, 5:
+        page.evaluate("passedMs += 2500; document.querySelector('#events .more').click()")
+        expect(page.locator("summary")).to_have_count(count * PAGE)
+
+    assert "Ada" not in page.content()
+
+
+def test_a_key_from_right_to_left_stays_before_its_value(page, operator):
+    operator.append("greeting", NewEvent("Said", '{"שלום":123,"אב":"גד"}'.encode()))
+    page.goto("#events?stream=greeting&version=1")
+    left_edges = """(view, texts) => texts.map(text => {
+        const nodes = document.createTreeWalker(view, NodeFilter.SHOW_TEXT), range = new Range();
+        while (nodes.nextNode() && !nodes.currentNode.data.includes(text));
+        range.setStart(nodes.currentNode, nodes.currentNode.data.indexOf(text));
+        range.setEnd(nodes.currentNode, range.startOffset + text.length);
+        return range.getBoundingClientRect().left;
+    })"""
+
+    for view in "pre", "summary code":
+        for texts in ["שלום", ":", "123"], ["אב", "גד"]:
+            edges = page.locator(view).evaluate(left_edges, texts)
+            assert edges == sorted(edges), (view, texts)
 
 
 def test_a_hidden_tab_asks_for_nothing_and_says_its_age_until_it_has_read_again(page):

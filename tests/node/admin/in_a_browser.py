@@ -4,16 +4,19 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from urllib.parse import urlencode
 
 import pytest
+from node_cores.health_views import SITUATIONS, assert_command_and_metrics_agree, published
 from node_cores.wide_world import WideWorld
 from playwright.sync_api import BrowserContext, Page, expect
 from real_nodes.browser import open_tab, open_window, refresh
 
 import rewind
 from rewind import NewEvent
+from rewind_cluster.util.formatting import format_bytes
 from rewind_node.admin.browsing import PAGE
 from rewind_node.health.status import status
 from rewind_node.tools.local.demo import free_port_base
@@ -21,6 +24,16 @@ from rewind_node.tools.local.local_cluster import LocalCluster
 
 MARKUP = "<img src=x onerror=alert(1)></script>&amp;#?'\""
 BINARY = bytes(range(256)) * 4096
+SMALL_TARGETS = """[...document.querySelectorAll("a[href], button, select, summary, input:not(#follow), .button")]
+    .filter(it => isVisible(it) && it.getBoundingClientRect().height < 39.5).map(it => it.outerHTML.slice(0, 80))"""
+HEADERS = {
+    "well": "All is well",
+    "alert": "Serving, and an alert needs attention",
+    "attention": "Serving, and needs attention",
+    "unavailable": "1 partition without a leader",
+    "cut_off": "This node is cut off",
+    "no_cluster": "Not bootstrapped yet",
+}
 
 
 @pytest.fixture(scope="module")
@@ -85,6 +98,33 @@ def test_each_partition_shows_its_leader_and_the_zones_without_scrolling_sideway
     assert page.evaluate("[...document.querySelectorAll('.scroll')].every(it => it.scrollWidth <= it.clientWidth)")
     zones = page.locator("#columns" if count == 3 else "#partitions tr:last-child").locator(".zone")
     expect(zones).to_have_text(["zone-0", "zone-1", "zone-2"])
+
+
+@pytest.mark.usefixtures("quiet_logs")
+@pytest.mark.parametrize("situation", SITUATIONS)
+def test_the_command_the_metrics_and_the_page_show_the_same_verdict_and_lines(page, situation):
+    taken = published(situation)
+    document = taken["status"]
+    ThreadPoolExecutor(1).submit(assert_command_and_metrics_agree, situation, taken).result()  # This thread has a loop.
+
+    page.route("**/api/status*", lambda route: route.fulfill(json=document))
+    page.reload()
+
+    expect(page.locator("#health")).to_have_text(header := HEADERS[document["health"]])
+    expect(page).to_have_title("Rewind" if document["health"] == "well" else f"{header} · Rewind")
+    expect(page.locator("#health .up")).to_have_count(int(document["health"] == "well"))
+    notes = [line for line in document["notes"] if line not in document["alerts"]]
+    for kind in "attention", "alerts", "work", "notes", "security":
+        assert page.locator(f"#{kind} p").all_text_contents() == (notes if kind == "notes" else document[kind])
+    assert ("Stop no node" in page.inner_text("#cluster")) == (not document["well"])
+    is_marked = page.locator("#figures div:has-text('last backup') .bad").count()
+    assert is_marked == document["alert_topics"].count("backup")
+
+
+def test_sizes_are_rounded_as_the_commands_round_them(page):
+    sizes = [0, 999, 1000, 3420, 999_000, 999_001, 1_200_000, 999_999_999, 1_260_000_000, 1234 * 10**9]
+
+    assert page.evaluate("sizes => sizes.map(bytes)", sizes) == list(map(format_bytes, sizes))
 
 
 def test_one_of_ten_thousand_streams_is_found(page):
@@ -152,7 +192,7 @@ def test_deleted_events_and_the_wait_for_their_removal_are_shown(page):
 def test_a_node_that_is_cut_off_says_that_it_shows_only_its_own_view(page):
     expect(page.locator(".node")).to_have_count(4)
     expect(page.locator("#cut-off")).to_be_hidden()
-    status = page.request.get("/api/status").json() | {"cut_off": True}
+    status = page.request.get("/api/status").json() | {"cut_off": True, "health": "cut_off"}
     for node in status["nodes"][1:]:
         node["state"] = "down"
 
@@ -274,9 +314,10 @@ def test_follow_shows_an_append_but_pauses_while_an_event_is_open(page, nodes, a
     subprocess.run([sys.executable, "-m", "rewind", *append], check=True)
     refresh(page)
 
-    expect(page.locator("#newest")).to_have_text("Newer events")
+    expect(page.locator("#newest")).to_have_text("1 newer event")
     expect(page.locator("details").first.locator(".event")).to_be_visible()
     page.locator("summary b").first.click()
+    page.mouse.move(0, 0)
     expect(page.locator("summary b").first).to_have_text(kind)
 
 
@@ -295,6 +336,7 @@ def test_the_longest_names_and_the_largest_event_fit_a_phone_and_can_be_saved(pa
         page.goto(address)
         page.wait_for_selector(awaited)
         assert page.evaluate("document.documentElement.scrollWidth") == 320
+        assert page.evaluate(SMALL_TARGETS) == [], address
     assert page.locator("#version").bounding_box()["width"] > 100
     with page.expect_download() as saving:
         page.get_by_role("button", name="Save").click()
@@ -362,11 +404,15 @@ def test_the_page_asks_for_a_token_where_the_node_wants_one(page):
     page.click("#to-events")
     expect(page.locator("#refusal")).to_have_text("this request needs a token")
 
+    page.fill("#token", "wrong")
+    page.press("#token", "Enter")
+    expect(page.locator("#token")).to_be_focused()
     page.fill("#token", " reading ")
     page.press("#token", "Enter")
 
     expect(page.locator("#streams a")).to_have_count(PAGE)
     expect(page.locator("#unlock")).to_be_hidden()
+    expect(page.locator("#to-events")).to_be_focused()
 
 
 def test_a_dead_node_is_shown_and_the_page_says_when_its_own_is_gone(page, nodes):

@@ -34,6 +34,15 @@ def test_attention_lines_are_counted() -> None:
     assert "rewind_attention_lines 2.0" in exposed(Metrics())
 
 
+def test_a_hung_node_is_neither_ready_nor_well() -> None:
+    metrics = Metrics()
+    metrics.health = {"well": 1}
+    claims = {"rewind_ready 1.0", 'rewind_health{verdict="well"} 1.0'}
+
+    assert claims <= set(exposed(metrics))
+    assert claims.isdisjoint(exposed(metrics, age_s=6))
+
+
 def test_known_reasons_are_exposed_before_they_occur() -> None:
     lines = exposed(Metrics())
 

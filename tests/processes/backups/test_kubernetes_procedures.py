@@ -96,7 +96,8 @@ def test_everything_is_lost_and_restored_from_s3(kubernetes: FakeKubernetes, s3:
         silent.setblocking(False)
         with pytest.raises(BlockingIOError):
             silent.accept()
-    assert "all is well" in kubernetes.shell(steps("manifests-finish"))
+    wait = "kubectl exec rewind-0 -- rewind status --wait"
+    assert "all is well" in kubernetes.shell([*steps("manifests-finish"), wait])
 
     assert f"up to {choice[1]}: 1 event" in progress
     assert "too-early" in (kubernetes.home / "written-since.jsonl").read_text("utf-8")

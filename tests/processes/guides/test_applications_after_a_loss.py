@@ -97,7 +97,7 @@ class Shop:
                 script = re.sub(rf"\$?\b{word}\b" if word.isupper() else word, str(value), script)
         return run_script(f"export REWIND_SERVERS={self.cluster.url}\n{script}", self.folder)
 
-    def start_and_check(self):
+    def start_and_check(self, checklist, **words):
         self.has_bug = False
         with self.connected() as app:
             app.totals.catch_up()
@@ -106,6 +106,8 @@ class Shop:
                 self._renew(app)
                 until(lambda: not app.store.group_status("booking").lag)
                 app.totals.catch_up()
+                until(lambda: any(row["members"] for row in app.store.status()["groups"]))
+                assert "is complete" in self.follow(checklist, **words)
             booked = Counter(event.stream.removeprefix("ledger-") for event in app.store.read_all(prefix="ledger-"))
             rows = self._rows()
             app.totals.rebuild(lambda tx: tx.execute("DELETE FROM totals_1"))
@@ -148,11 +150,10 @@ def test_the_list_of_a_recovery_loses_no_reaction_and_repeats_no_charge(make_clu
             for node in cluster.nodes if "majority" in name else [survivor]:
                 shop.follow(block(name), ID=old_id, **{"/var/lib/rewind": node.directory})
         elif name == "recovery-newer-backup":  # There is none.
-            assert command("--servers", cluster.serve().servers, "confirm", "old-backup").code == 0
+            cluster.serve()
         elif name == "checklist-finish":
-            shop.start_and_check()
-            assert command("--servers", cluster.servers, "confirm", "applications", "backup").code == 0
-            assert "complete" in shop.follow(last_command("recovery"), ID=old_id)
+            assert command("--servers", cluster.servers, "settings", "backup-max-age", "never").code == 0
+            shop.start_and_check(last_command("recovery"), ID=old_id)
         elif name != "restore-renew":  # This cluster has no key, and so no users.
             shop.follow(block(name), NAME="booking", SINCE=since)
 
@@ -175,10 +176,9 @@ def test_the_list_of_a_restore_loses_no_reaction_and_repeats_no_charge(make_clus
             subprocess.run([*PROGRAM, "restore", backups, "--until", restored, *cluster._flags(node)], check=True)
             cluster.serve()
         elif name == "checklist-finish":
-            shop.start_and_check()
-            assert command(*backup).code == command("--servers", cluster.servers, "confirm", "applications").code == 0
-            assert "complete" in shop.follow(last_command("restore"), ID=old_id, TIME=restored)
+            assert command(*backup).code == 0
+            shop.start_and_check(last_command("restore"), ID=old_id, TIME=restored, OLD=cluster.servers)
         elif name != "restore-renew":  # This cluster has no key, and so no users.
-            shop.follow(block(name), NAME="booking", SINCE=since, OLD=cluster.servers, ID=old_id)
+            shop.follow(block(name), NAME="booking", SINCE=since)
 
     assert not shop.has_bug

@@ -1,7 +1,7 @@
 """The manual's four procedures, with each step left out in turn: the result is right, or the last command names it.
 
 The steps come from the pages. Each runs its blocks as they are written, and `Operator` does what its prose asks for.
-Without the last command, an operator would have noticed nothing, so this one ignores all errors before it.
+This one ignores all errors before the last command, except that of `check-stopped`, which alone sees the old disks.
 """
 
 import json
@@ -9,7 +9,7 @@ import re
 import shlex
 import shutil
 import subprocess
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from itertools import takewhile
 from types import SimpleNamespace
 
@@ -23,36 +23,37 @@ from waiting import until
 
 import rewind
 from rewind_node.cli import execute
+from rewind_node.tools.local.local_cluster import NodeExitedError
 
 pytestmark = pytest.mark.processes
 
+LEFT_BEHIND = "which the new cluster lacks"
 # The beginning of a step's title, and what the last command must say without that step. None: the result is right.
 NAMED = {
     "Stop the applications and the old nodes": "missing: old-nodes",
     "Stop the applications and all nodes": "missing: recovery",
-    "Stop the applications": "missing: old-nodes",
+    "Stop the applications": LEFT_BEHIND,
     "Install": "missing: nodes",
     "Prepare each seed": "missing: restore",
     "Start a standby": None,
     "Copy each surviving": None,
-    "Take the last backup": "missing: old-nodes",
+    "Take the last backup": LEFT_BEHIND,
     "Stop the old nodes": "missing: old-nodes|missing: restore",
-    "Set the old data aside": "missing: restore",
+    "Set the old data aside": "missing: nodes",
     "Restore on each": "missing: restore",
     "Finish the restore": "missing: restore",
     "Recover on every node": "missing: recovery|missing: nodes",
-    "Add the backup": "missing: old-backup",
+    "Add the backup": "unchecked: old-backup",
     "Start the n": "missing: nodes",
-    "Check the old nodes": "missing: old-nodes",
-    "Rule out a newer backup": None,  # It asks for nothing once the backup was added.
-    "Repeat the revocations": "missing: deletions",
-    "Confirm each retention": "missing: status: the recovery has paused the retention of context default",
+    "Check the old nodes": "unchecked: old-nodes",
+    "Repeat the revocations": "unchecked: deletions",
+    "Confirm each retention": "missing: status: (the recovery|--no-retention) has paused the retention of context",
     "Update the users' files": "missing: applications",
-    "Reset the reactors": "missing: reactors",
-    "Rebuild the read models": "missing: read-models",
+    "Reset the reactors": "unchecked: reactors|missing: status: the recovery may have lost commands",
+    "Rebuild the read models": "unchecked: read-models",
     "Start the applications": "missing: applications",
     "Take a backup": "missing: backup",
-    "Start the standbys over": "missing: standbys",
+    "Start the standbys over": "unchecked: standbys",
 }
 EVENT = rewind.NewEvent("Placed", b"{}")
 
@@ -93,7 +94,7 @@ class Operator:
         self._repository, self._applications_use = self.old.directory / "repository", self.old
         self._variables = {"URL": self._repository, "ID": template.cluster_id, "TIME": template.until}
         self._variables |= {"OLD": self.old.servers, "K": 2 if procedure == "split" else ""}
-        self._definitions = ""
+        self._definitions = self.check_output = ""
         self.old.serve()
         self._write()
 
@@ -127,7 +128,7 @@ class Operator:
             "python rebuild.py": "true",
             "restore URL": f"restore $URL --backup-key {self.old.directory / 'backup.key'}",
             "--lost n2,n3": "--verify",
-            "--timeout 3": f"--timeout {WAIT_MAX_S if self._runs(self.old) else 0.2}",
+            '--until "$TIME" \\': '--until "$TIME" --no-retention \\',
             "NAME": "booking",
             "SINCE": "$TIME",
             " ID": " $ID",
@@ -157,7 +158,7 @@ class Operator:
             "Stop the old nodes": self.old.stop,
             "Add the backup": lambda: self._add_backup(block(*blocks)),
             "Start the n": self._start_nodes,
-            "Check the old nodes": lambda: self.run(block(*blocks), self.old if self.procedure == "switch" else None),
+            "Check the old nodes": self._check_old_nodes,
             "Confirm each retention": self._confirm_retentions,
             "Update the users' files": lambda: setattr(self, "_applications_use", self.new),
             "Start the applications": self._start_applications,
@@ -174,6 +175,9 @@ class Operator:
         self._stop_applications()
         self._take_last_backup()
         self.old.stop()
+
+    def _check_old_nodes(self):
+        self.check_output = self.run(f"{{ {block('standby-old-nodes')} }} 2>&1", self.old)
 
     def _install(self):
         shutil.copy(self.old.key, self.new.key)
@@ -200,7 +204,8 @@ class Operator:
 
     def _start_nodes(self):
         if self._is_installed and not self._runs(self.new):
-            self.new.serve()
+            with suppress(NodeExitedError):  # The old data of a split is still there, and is marked.
+                self.new.serve()
 
     def _confirm_retentions(self):
         for line in re.findall(r"run: (rewind context retention .+)", self.run("rewind status")):
@@ -233,26 +238,103 @@ def test_without_a_step_the_result_is_right_or_the_last_command_names_it(procedu
         output = operator.run(last_command(procedure))
 
         is_needless = left_out == "Update the users' files" and operator.new is operator.old
-        if named := left_out and not is_needless and by_title(NAMED, left_out):
-            assert re.search(named, output), output
-            assert output.endswith("failed")
+        named = left_out and not is_needless and by_title(NAMED, left_out)
+        if named == LEFT_BEHIND:
+            assert re.search(f"{named}.*\nfailed", operator.check_output), operator.check_output
+        elif named:
+            found = re.search(named, output)
+            assert found, output
+            assert output.endswith("failed") == found[0].startswith("missing")
         else:
-            assert output == f"the {procedure} is complete\n"
+            assert output.endswith(f"the {procedure} is complete once you have done the unchecked steps\n"), output
             assert operator.stored_streams() == operator.streams
 
 
-@pytest.mark.parametrize("addresses", ["{new},{old}", "{new} {old}", "{keyless}", "127.0.0.1:70700", ""])
-def test_a_restore_confirms_nothing_if_an_old_node_runs_or_its_address_is_wrong(addresses, template, tmp_path):
+@pytest.mark.parametrize("addresses", ["{new},{old}", "{new} {old}", "{keyless}", ""])
+def test_a_restore_is_not_complete_while_an_old_node_runs_or_none_is_named(addresses, template, tmp_path):
     with ExitStack() as stack:
         operator = Operator("restore", template, tmp_path, stack)
-        for title, blocks in takewhile(lambda step: step[0] != "Check the old nodes", steps_of("restore")[1:]):
+        for title, blocks in steps_of("restore")[:-1]:
             operator.do(title, blocks)
-        keyless = stack.enter_context(KeyedCluster(Operator._folder(tmp_path / "keyless"), nodes=1))
-        if "keyless" in addresses:
-            keyless.more = []
-            keyless.serve()
-        listed = addresses.format(new=operator.new.servers, old=operator.old.servers, keyless=keyless.servers)
+        other = stack.enter_context(KeyedCluster(Operator._folder(tmp_path / "keyless"), nodes=1))
+        other.more = []
+        (other if "keyless" in addresses else operator.old).serve()
+        listed = addresses.format(new=operator.new.servers, old=operator.old.servers, keyless=other.servers)
 
-        operator.run(f"OLD='{listed}'\n" + block("restore-old-nodes"))
+        output = operator.run(f"OLD='{listed}'\n{last_command('restore')}")
 
-        assert "missing: old-nodes" in operator.run(last_command("restore"))
+        assert (re.findall(r"missing: ([\w-]+)", output), output.endswith("failed")) == (["old-nodes"], True)
+
+
+def go_back(operator):
+    """Check the new node as the page says, and start the old one with the variable of its block."""
+    new_id = operator.new.status()["cluster_id"]
+    operator.new.stop()
+    output = operator.run(f"ID={new_id}\n{{ {block('standby-old-nodes')} }} 2>&1")
+    if not output.endswith("failed"):
+        if operator.procedure == "split":
+            operator.run(block("partitions-undo-split"))
+        ((name, value),) = re.findall(r"systemctl set-environment (\w+)=(\w+)", block("standby-go-back"))
+        old, (node,) = operator.old, operator.old.nodes
+        node.spawn([*old._program, "run", *old._flags(node)], **{name: value})
+        old.wait_serving()
+    return output
+
+
+def exit_code_at_start(cluster):
+    cluster.start_node(node := cluster.nodes[0])
+    return until(node.exit_code)
+
+
+def switched(procedure, template, folder, stack):
+    """Return an operator who has started the new nodes, and no application."""
+    operator = Operator(procedure, template, folder, stack)
+    for title, blocks in takewhile(lambda step: step[0] != "Update the users' files", steps_of(procedure)):
+        operator.do(title, blocks)
+    operator.new.admin("status", "--wait")
+    return operator
+
+
+@pytest.mark.parametrize("procedure", ["switch", "split"])
+def test_a_replaced_cluster_stays_off_until_the_operator_goes_back(procedure, template, tmp_path):
+    with ExitStack() as stack:
+        operator = switched(procedure, template, tmp_path, stack)
+        old, new = operator.old, operator.new
+        if procedure == "switch":
+            assert [exit_code_at_start(old) for _ in range(2)] == [8, 8]
+            assert '"Going back" in the manual' in old.nodes[0].last_log_line()
+
+        assert "It now stays off" in go_back(operator)
+
+        if procedure == "switch":
+            assert exit_code_at_start(new) == 8
+        old.stop()
+        operator.new = old.serve()  # Only the first start needs the variable.
+        assert old.status()["cluster_id"] == template.cluster_id
+        assert operator.stored_streams() == operator.streams
+        old.admin("append", "again", "--type", "Placed", "--data", "{}")
+
+
+@pytest.mark.parametrize("change", ["append new --type Placed --data {}", "settings defrag-every 1d"])
+def test_there_is_no_way_back_once_the_new_cluster_has_a_write(change, template, tmp_path):
+    with ExitStack() as stack:
+        operator = switched("switch", template, tmp_path, stack)
+        operator.new.admin(*change.split())
+
+        assert LEFT_BEHIND in go_back(operator)
+
+        operator.new.serve()
+
+
+def test_the_disks_of_a_replaced_cluster_can_still_be_recovered(template, tmp_path):
+    with ExitStack() as stack:
+        operator = switched("switch", template, tmp_path, stack)
+        operator.new.stop()
+        future = operator.run(f"TIME=2099-01-01T00:00Z\n{{ {block('standby-old-nodes')} }} 2>&1", operator.old)
+
+        operator.run(block("recovery-lost-majority"), operator.old)
+
+        assert "is in the future" in future
+        operator.old.serve().stop()
+        operator.new = operator.old.serve()
+        assert operator.stored_streams() == operator.streams

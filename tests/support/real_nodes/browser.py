@@ -4,7 +4,7 @@ import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from playwright.sync_api import BrowserContext, Page, expect, sync_playwright
+from playwright.sync_api import Browser, BrowserContext, Page, expect, sync_playwright
 
 from rewind_node.tools.local.local_cluster import LocalNode
 
@@ -12,10 +12,16 @@ expect.set_options(timeout=60_000)
 
 
 @contextmanager
+def open_browser() -> Iterator[Browser]:
+    """Start the machine's Chromium."""
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--disable-gpu"])
+
+
+@contextmanager
 def open_window(node: LocalNode) -> Iterator[BrowserContext]:
     """Open a window, which takes seconds. Tests can share it, because the dashboard stores nothing in the browser."""
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--disable-gpu"])
+    with open_browser() as browser:
         window = browser.new_context(base_url=f"http://{node.http_address}/rewind", timezone_id="Asia/Kolkata")
         window.new_page()  # The window would close with its last tab.
         yield window

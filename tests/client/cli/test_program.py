@@ -175,7 +175,7 @@ def test_a_status_fits_a_terminal_of_80_columns(server: Any) -> None:
     shown = StringIO()
 
     Console(file=shown, width=80, force_terminal=True, color_system=None).print(
-        render(server.cluster.status(), plain=False)
+        render(server.cluster.status() | {"health": "attention"}, plain=False)
     )
 
     lines = [line.rstrip() for line in shown.getvalue().splitlines()]

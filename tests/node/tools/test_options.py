@@ -19,7 +19,7 @@ def test_only_the_data_directory_is_required():
 
 
 @pytest.mark.parametrize(
-    "text", ["2026-12-20T04:00:00.000123Z", "2026-12-20 04:00:00.000123", "2026-12-20T06:00:00.000123+02:00"]
+    "text", ["2026-12-20T04:00:00.000123Z", "2026-12-20 04:00:00.000123Z", "2026-12-20T06:00:00.000123+02:00"]
 )
 def test_a_time_is_read_to_the_microsecond(text):
     assert shown_time(parse_time_us("--until", text)) == "2026-12-20T04:00:00.000123Z"

@@ -13,7 +13,7 @@ PLANTS = (
         ALL,
         (
             Change(
-                readiness._takeover_reasons,
+                readiness.takeovers,
                 """
                 - if remaining:
                 + if False:

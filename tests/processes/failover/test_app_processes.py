@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import count, islice, permutations
 
 import pytest
+from app_examples.cache_faults import plant_stale_refusal
 from app_examples.domain import (
     CODEC,
     LOG,
@@ -18,7 +19,6 @@ from app_examples.domain import (
     append,
     commands_on,
     logged,
-    plant_stale_refusal,
     record,
     ring,
     rival_command,

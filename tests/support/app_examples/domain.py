@@ -7,11 +7,9 @@ import time
 from dataclasses import dataclass
 from datetime import datetime
 from functools import cache
-from types import SimpleNamespace
 
 import rewind
 from rewind.app import Codec, Commands, Effects, Erased, Projection, Timers, sqlite
-from rewind.app.commands import entries, folding, speculation, stream_commands
 
 WAIT_S = 90
 LOG = "CREATE TABLE IF NOT EXISTS log (stream, version, value)"  # It has no key, so that a repetition shows.
@@ -111,21 +109,3 @@ def rival_command(url, kind, n):
     except RefusedError as refusal:
         return refusal.args[0]
     return outcome.state[:-1] if outcome.events else outcome.state
-
-
-def stop_cache_clock(monkeypatch, *modules):
-    """Return a clock for the caches, and for further modules, that only the test moves. It is behind the real one."""
-    clock = SimpleNamespace(now_s=0)
-    for module in (entries, folding, speculation, stream_commands, *modules):
-        monkeypatch.setattr(module, "now_s", lambda: clock.now_s - 10**9)
-    return clock
-
-
-def plant_stale_refusal():
-    attempt = stream_commands.Command._attempt
-
-    async def refusing_at_once(command):
-        command._request.decide(list(command._entries.values()))
-        return await attempt(command)
-
-    stream_commands.Command._attempt = refusing_at_once

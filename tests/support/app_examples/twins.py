@@ -9,7 +9,8 @@ from uuid import uuid4
 from zlib import crc32
 
 import rewind
-from app_examples.domain import WAIT_S, Added, RefusedError, append, commands_on, ring, stop_cache_clock
+from app_examples.cache_faults import stop_cache_clock
+from app_examples.domain import WAIT_S, Added, RefusedError, append, commands_on, ring
 from rewind.app import Timer, Timers
 from rewind.app.commands import entries, speculation
 from rewind.core import core

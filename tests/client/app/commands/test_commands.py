@@ -9,6 +9,7 @@ from unittest.mock import Mock
 from uuid import UUID
 
 import pytest
+from app_examples.cache_faults import stop_cache_clock
 from app_examples.domain import (
     CODEC,
     WAIT_S,
@@ -21,7 +22,6 @@ from app_examples.domain import (
     count,
     evolve,
     refuse,
-    stop_cache_clock,
 )
 from waiting import until
 

@@ -7,6 +7,7 @@ A rebuilding replica serves no reads, and its node is not ready. If it is electe
 transfers leadership unless it is done at once. A row in the store lets a restart continue the rebuild.
 """
 
+from enum import Enum, auto
 from typing import NamedTuple
 
 from rewind_node.partition.data_partition import CURRENT_WITHIN_US, DataPartition
@@ -47,12 +48,35 @@ def replaces_dead_node(state: State, partition: int) -> bool:
     return any(state.cluster_map.successor(node) == state.me.id and not state.peers.is_up(node) for node in nodes)
 
 
-class _Target(NamedTuple):
-    """The entry that a rebuild must apply, as of a time. `is_rest`: only entries that came meanwhile are left."""
+class _Pace(Enum):
+    """How much of its committed log a replica applies in each turn. A replica that does not rebuild has `FULL`."""
 
+    PAUSED = auto()  # It applies nothing, and asks for no turn to do so.
+    SLICE = auto()
+    FULL = auto()
+
+
+def _set_pace(replica: DataPartition, pace: _Pace) -> None:
+    """Limit a replica's own applying, which it does in its next turns. Nothing else writes `apply_bytes_max`."""
+    replica.apply_bytes_max = {_Pace.PAUSED: 0, _Pace.SLICE: SLICE_BYTES, _Pace.FULL: APPLY_BYTES_MAX}[pace]
+
+
+class _Phase(Enum):
+    """The phases of a rebuild, in their order. `Rebuilds._advance` moves a replica from one to the next."""
+
+    # The log that the replica had, or that is still being copied to it, is applied in slices.
+    BACKLOG = auto()
+    # Entries that came during the rebuild are applied at full speed, or the replica might never catch up.
+    RECENT = auto()
+    DONE = auto()
+
+
+class _Target(NamedTuple):
+    """A rebuild's phase, the entry up to which that applies the log, and when the entry was chosen."""
+
+    phase: _Phase
     last_index: int
     set_us: int
-    is_rest: bool = False
 
 
 class Rebuilds:
@@ -64,8 +88,9 @@ class Rebuilds:
 
     def add(self, replica: DataPartition) -> None:
         """Begin or continue the rebuild of a replica that was just loaded."""
-        replica.is_rebuilding, replica.apply_bytes_max = True, 0
-        self._targets[replica] = _Target(replica.raft.log.last_index, self._state.now_us)
+        replica.is_rebuilding = True
+        _set_pace(replica, _Pace.PAUSED)
+        self._targets[replica] = _Target(_Phase.BACKLOG, replica.raft.log.last_index, self._state.now_us)
 
     @property
     def is_active(self) -> bool:
@@ -85,7 +110,8 @@ class Rebuilds:
     def work(self, *, wait: bool, is_free: bool) -> bool:
         """Set how much each replica may apply in this turn, and return whether one applies anything.
 
-        `is_free`: no client would notice a long turn, so checkpoints may be larger, which saves merges.
+        `wait`: the throttle has no time for a slice. `is_free`: no client would notice a long turn, so checkpoints may
+        be larger, which saves merges.
         """
         state, is_applying = self._state, False
         wait = wait or any(map(self._is_receiving, self._targets))
@@ -93,35 +119,36 @@ class Rebuilds:
             if state.replicas.get(replica.partition) is not replica:
                 del self._targets[replica]
                 continue
-            if self._is_finished(replica):
+            target = self._targets[replica] = self._advance(replica, self._targets[replica])
+            if target.phase is _Phase.DONE:
                 self._finish(replica)
                 continue
-            # An elected replica must not keep its partition waiting, and the rest must not grow for ever.
-            if replica.raft.led_term or self._targets[replica].is_rest:
-                replica.apply_bytes_max = APPLY_BYTES_MAX
+            if target.phase is _Phase.RECENT or replica.raft.led_term:  # A leader must not keep its partition waiting.
+                pace = _Pace.FULL
             else:
-                replica.apply_bytes_max = 0 if wait or is_applying else SLICE_BYTES
-            if replica.apply_bytes_max and replica.applied < replica.raft.commit:
+                pace = _Pace.PAUSED if wait or is_applying else _Pace.SLICE
+            _set_pace(replica, pace)
+            if pace is not _Pace.PAUSED and replica.applied < replica.raft.commit:
                 replica.index.share_checkpoint_rows(1 if is_free else len(state.cluster_map.partitions))
                 state.touch(replica)
                 is_applying = True
         return is_applying
 
-    def _is_finished(self, replica: DataPartition) -> bool:
-        """Return whether a replica is up to date. If it has only reached an old target, set the next."""
-        raft, target, now_us = replica.raft, self._targets[replica], self._state.now_us
+    def _advance(self, replica: DataPartition, target: _Target) -> _Target:
+        """Return a replica's target for this turn, which is a new one if it has reached the present one."""
+        raft, now_us = replica.raft, self._state.now_us
         if replica.partition in self._state.append_queues:  # A learner's log is still arriving.
-            self._targets[replica] = _Target(raft.log.last_index, now_us)
-            return False
+            return _Target(_Phase.BACKLOG, raft.log.last_index, now_us)
         last_index = min(target.last_index, raft.log.last_index)  # A new leader may have truncated the log.
         if replica.applied < max(1, last_index):
-            return False
-        self._targets[replica] = _Target(raft.commit, now_us, is_rest=True)
-        return replica.applied >= raft.commit or now_us - target.set_us < CURRENT_WITHIN_US
+            return target
+        is_current = replica.applied >= raft.commit or now_us - target.set_us < CURRENT_WITHIN_US
+        return _Target(_Phase.DONE if is_current else _Phase.RECENT, raft.commit, now_us)
 
     def _finish(self, replica: DataPartition) -> None:
         del self._targets[replica]
-        replica.is_rebuilding, replica.apply_bytes_max = False, APPLY_BYTES_MAX
+        replica.is_rebuilding = False
+        _set_pace(replica, _Pace.FULL)
         replica.index.share_checkpoint_rows(len(self._state.cluster_map.partitions))
         clear_mark(replica.store, replica.partition)
         self._state.touch(replica)

@@ -6,9 +6,9 @@
 const NEARLY_FULL = 0.9; // of the limit on stored bytes, as in the status
 const contextsPane = new Pane("stored", {load: loadContexts, draw: drawContexts});
 
-async function loadContexts(pane, signal, kept) {
+async function loadContexts(pane, signal, reused) {
   const readAfter = page => get("positions", {after: page?.contexts.at(-1).context}, signal);
-  return pane.readPages(kept ?? [await readAfter(null)], readAfter);
+  return pane.readPages(reused ?? [await readAfter(null)], readAfter);
 }
 
 function drawContexts(pane) {

@@ -19,20 +19,20 @@ async function readEvent(query, signal) {
 
 // Reads an event of the list again, and shows it. Returns it, unless that has failed or the user has moved on.
 async function rereadEvent(query) {
-  const {place} = eventsPane, address = addressOf(query);
+  const {state} = eventsPane, address = addressOf(query);
   try {
     const event = await readEvent(query, new AbortController().signal);
-    if (eventsPane.place !== place || !eventsPane.data) return;
+    if (eventsPane.state !== state || !eventsPane.data) return;
     eventsPane.data.whole.set(address, event);
     drawEvents(eventsPane);
     return event.error ? undefined : event;
   } catch (failure) {
-    if (eventsPane.place === place) eventsPane.fail(failure);
+    if (eventsPane.state === state) eventsPane.fail(failure);
   }
 }
 
 function toggleEvent(row, query) {
-  const opened = eventsPane.place?.opened, address = addressOf(query);
+  const opened = eventsPane.state?.opened, address = addressOf(query);
   if (!row.isConnected || row.open === opened.has(address)) return; // a row that is made open gets this event too
   if (row.open) {
     opened.add(address);
@@ -61,7 +61,7 @@ function eventRow(event, list, ...notes) {
       summaryOf(whole ?? event),
       element("time", "quiet", localTime(event.time)),
       ...notes)));
-  row.open = eventsPane.place.opened.has(address);
+  row.open = eventsPane.state.opened.has(address);
   if (row.open && whole && !whole.isClosed) row.append(whole.error ? hint(whole.error, "bad") : eventView(whole, query));
   row.ontoggle = () => toggleEvent(row, query);
   return row;

@@ -7,7 +7,15 @@
 // five seconds at most, and then offers to go on. A tag has an index, but a search for a rare type may have to be
 // continued many times. No quorum is needed, so a list may lack the last second's appends, or more on an isolated node.
 
-const eventsPane = new Pane("events", {load: loadEvents, draw: drawEvents});
+const eventsPane = new Pane("events", {load: loadEvents, draw: drawEvents, newState: newEventsState});
+
+function newEventsState() {
+  return {
+    opened: new Set(), // the addresses of the events whose rows are open
+    first: undefined, // the `version` and `time` of the list's newest event at the last read, where a held list begins
+    last: undefined, // the same of its oldest event, which the next read of a search must reach again
+  };
+}
 
 const eventsOf = pages => pages.flatMap(page => page.events);
 
@@ -16,42 +24,44 @@ function eventsQuery() {
   return stream ? {context, stream, version, time} : group ? {context, group} : {context, type, tag, until};
 }
 
-function isHeld({place}) {
+function isHeld({state}) {
   const list = find("events"), selection = getSelection();
-  return !find("follow").checked || place.pageCount > 1 || place.opened.size > 0 || isPointedAt(list)
-    || visit.scroll?.page > 0 || list.getBoundingClientRect().top < 0 || list.querySelector(":focus-visible")
+  return !find("follow").checked || state.pageCount > 1 || state.opened.size > 0 || isPointedAt(list)
+    || isAboutToScroll() || list.getBoundingClientRect().top < 0 || list.querySelector(":focus-visible")
     || (!selection.isCollapsed && list.contains(selection.anchorNode));
 }
 
-// Returns the `pages`, the count of `newer` events as text, and the `whole` events that are open, by address.
-async function loadEvents(pane, signal, kept) {
-  const {query, place} = pane;
-  const list = query.group ? {pages: await readGroup(query, signal)} : await readList(pane, signal, kept);
+// Returns the pane's data: its `pages`, the count of `newer` events as text, and the `whole` events of the open rows, by
+// address. `reused` is the data so far if the user has only asked for a further page, and null in a refresh.
+async function loadEvents(pane, signal, reused) {
+  const {query, state} = pane;
+  const list = query.group ? {pages: await readGroup(query, signal)} : await readList(pane, signal, reused);
   const queries = new Map(eventsOf(list.pages).map(event => queryFor(event, query)).map(each => [addressOf(each), each]));
-  if (query.version && !place.first) { // a link to an event opens it
-    for (const [address, each] of queries) if (isEventAt(each, query)) place.opened.add(address);
+  if (query.version && !state.first) { // a link to an event opens it
+    for (const [address, each] of queries) if (isEventAt(each, query)) state.opened.add(address);
   }
-  const whole = kept?.whole ?? new Map();
-  for (const address of place.opened) {
-    if (!queries.has(address)) place.opened.delete(address);
+  const whole = reused?.whole ?? new Map();
+  for (const address of state.opened) {
+    if (!queries.has(address)) state.opened.delete(address);
     else if (!whole.has(address)) whole.set(address, await readEvent(queries.get(address), signal));
   }
   const events = eventsOf(list.pages).map(({version, time}) => ({version, time}));
-  if (!signal.aborted) Object.assign(place, {first: events[0], last: events.at(-1)});
+  if (!signal.aborted) Object.assign(state, {first: events[0], last: events.at(-1)});
   return {...list, whole};
 }
 
-async function readList(pane, signal, kept) {
-  const {query, place} = pane, read = from => get(query.stream ? "events" : "latest", {...query, ...from}, signal);
+// Reads from the newest event on, or from `state.first` if newer events have come and the list is held.
+async function readList(pane, signal, reused) {
+  const {query, state} = pane, read = from => get(query.stream ? "events" : "latest", {...query, ...from}, signal);
   const readAfter = page => read(query.stream ? {version: page.events.at(-1).version - 1} : {before: page.next});
-  let {pages, newer} = kept ?? {pages: [await read({})], newer: ""};
-  if (!kept && place.first && pages[0].events[0]?.time > place.first.time && isHeld(pane)) {
-    const held = await read(query.stream ? {version: place.first.version} : {until: place.first.time});
-    if (held.events.length || held.more) [pages, newer] = [[held], newerText(pages[0], place.first, query)];
+  let {pages, newer} = reused ?? {pages: [await read({})], newer: ""};
+  if (!reused && state.first && pages[0].events[0]?.time > state.first.time && isHeld(pane)) {
+    const held = await read(query.stream ? {version: state.first.version} : {until: state.first.time});
+    if (held.events.length || held.more) [pages, newer] = [[held], newerText(pages[0], state.first, query)];
   }
   pages = await pane.readPages(pages, readAfter);
   // A search gets less far on a busier node, but must reach the events that it had found.
-  while (pages.at(-1).searched_to > place.last?.time) pages.push(await readAfter(pages.at(-1)));
+  while (pages.at(-1).searched_to > state.last?.time) pages.push(await readAfter(pages.at(-1)));
   return {pages, newer};
 }
 
@@ -62,9 +72,8 @@ function newerText({events, more}, first, {stream}) {
 }
 
 function drawEvents(pane) {
-  const {query, data, place} = pane, {context, stream, group, type, tag, until} = query ?? {};
+  const {query, data} = pane, {context, stream, group, type, tag, until} = query ?? {};
   const isSearch = Boolean(type || tag || until), first = data?.pages[0];
-  if (place) place.opened ??= new Set();
   find("panes").classList.toggle("reading", Boolean(stream || group || isSearch || here().latest));
   find("filter").hidden = Boolean(stream || group);
   find("version").hidden = !stream;

@@ -1,14 +1,14 @@
 // Consumer groups: their table in the cluster view, and the list of the events that hold one back.
 
 const OLDEST_GROUPS_MAX = 20; // each takes a lookup in every partition, so the others show theirs only on their own page
-const oldestPane = new Pane("consumers", {load: loadOldest, draw: drawGroups});
+const oldestPane = new Pane("consumers", {load: loadOldest, draw: drawGroups, newState: () => ({refused: new Set()})});
 
 const groupAddress = ({context, group}) => addressOf({context, group});
 const unreported = status => leaderless(status).filter(Boolean); // a data partition's leader reports its groups
 
 // Returns the oldest unsettled event of the groups that lag most, by their address.
-async function loadOldest({place}, signal) {
-  const events = new Map(), refused = place.refused ??= new Set();
+async function loadOldest({state: {refused}}, signal) {
+  const events = new Map();
   const lagging = statusPane.data.groups.filter(({lag, context}) => lag && !refused.has(context));
   for (const {context, group} of lagging.sort((a, b) => b.lag - a.lag).slice(0, OLDEST_GROUPS_MAX)) {
     try {

@@ -1,14 +1,15 @@
 // The address and the browser's history. What the page shows is in the address, so that links can be shared.
 //
-// A *visit* is an entry of the history. It has the place of each pane and the scroll positions, but no data, so Back
-// reads again and then returns to the same place.
+// For each entry of the history, the page remembers each pane's `state` and the scroll positions, but no data. So Back
+// reads again, and then shows the same rows.
 
-const VISITS_MAX = 50; // as many as browsers keep
-const visits = new Map(); // by the state of the history's entry
-let visit = {places: {}};
+const HISTORY_ENTRIES_MAX = 50; // as many as browsers keep
+const historyEntries = new Map(); // by the state of the history's entry
+let historyEntry = {paneStates: {}}; // the present one; it has `scroll` from when it is left until that is restored
 
 const view = () => location.hash.match(/^#(events|contexts)/)?.[1] ?? "cluster";
-const addressOf = place => `#events?${queryOf(place)}`;
+const addressOf = parameters => `#events?${queryOf(parameters)}`;
+const isAboutToScroll = () => historyEntry.scroll?.page > 0; // Back has not yet restored the page's position
 
 // Returns the parameters of the address, with the context that applies if it names none.
 function here() {
@@ -27,14 +28,15 @@ function go(address) {
 
 // Shows the history's present entry.
 function arrive() {
-  visit.scroll ??= {page: scrollY, streams: find("streams").scrollTop};
-  if (!visits.has(history.state)) {
+  historyEntry.scroll ??= {page: scrollY, streams: find("streams").scrollTop};
+  if (!historyEntries.has(history.state)) {
     history.replaceState(Math.random(), "");
-    visits.set(history.state, {places: {streams: visit.places.streams}}); // the list stays while its links are followed
-    if (visits.size > VISITS_MAX) visits.delete(visits.keys().next().value);
+    // The list of streams stays while its links are followed.
+    historyEntries.set(history.state, {paneStates: {streams: historyEntry.paneStates.streams}});
+    if (historyEntries.size > HISTORY_ENTRIES_MAX) historyEntries.delete(historyEntries.keys().next().value);
     scrollTo(0, 0);
   }
-  visit = visits.get(history.state);
+  historyEntry = historyEntries.get(history.state);
   for (const pane of panes) if (pane.needsReader) pane.expire();
   showView();
   fillForms();
@@ -42,10 +44,10 @@ function arrive() {
 
 function restoreScroll() {
   const isLoading = [menuPane, streamsPane, eventsPane, contextsPane].some(pane => pane.isLoading);
-  if (!visit.scroll || isLoading || document.hidden) return;
-  scrollTo(0, visit.scroll.page);
-  find("streams").scrollTop = visit.scroll.streams;
-  visit.scroll = null;
+  if (!historyEntry.scroll || isLoading || document.hidden) return;
+  scrollTo(0, historyEntry.scroll.page);
+  find("streams").scrollTop = historyEntry.scroll.streams;
+  historyEntry.scroll = null;
 }
 
 function showView() {

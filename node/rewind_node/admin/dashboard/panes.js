@@ -13,17 +13,20 @@ const panes = [];
 
 class Pane {
   query = null; // what to read; null while the address does not show this pane
-  place = null; // how far the user has paged, and the like; it has no data, and is kept for Back
+  state = null; // `pageCount`, how far the user has paged, and the fields of `newState`; Back returns to it
   data = null;
   error = null;
   #reading = null;
   #readAt = 0;
   #dueAt = 0;
 
-  // `id` names the pane's element. `load(pane, signal, kept)` returns the data, and need not read again the part of it
-  // that is `kept`. `draw(pane)` shows the data and the error, either of which may be null.
-  constructor(id, {load, draw, needsReader = true, pauseMs = tookMs => Math.max(PAUSE_MS, PAUSE_FACTOR * tookMs)}) {
-    Object.assign(this, {id, load, draw, needsReader, pauseMs});
+  // `id` names the pane's element. `load(pane, signal, reused)` returns the data. `reused` is null, or earlier data
+  // that it need not read again. `draw(pane)` shows the data and the error, either of which may be null.
+  // `newState()` returns the pane's own fields of `state` for a new query. They must hold no event's content.
+  constructor(id, {
+    load, draw, newState = () => ({}), needsReader = true, pauseMs = tookMs => Math.max(PAUSE_MS, PAUSE_FACTOR * tookMs),
+  }) {
+    Object.assign(this, {id, load, draw, newState, needsReader, pauseMs});
     panes.push(this);
   }
 
@@ -35,13 +38,14 @@ class Pane {
     return this.isVisible && !this.data && !this.error;
   }
 
-  // Sets the query, or null for none. Data of another query or place goes at once.
+  // Sets the query, or null for none. Data of another query or state goes at once.
   show(query) {
-    const key = JSON.stringify(query), known = visit.places[this.id];
-    const place = query && (visit.places[this.id] = known?.key === key ? known : {key, pageCount: 1});
-    if (place === this.place) return;
+    const key = JSON.stringify(query), known = historyEntry.paneStates[this.id];
+    const state = query && (known?.key === key ? known : {key, pageCount: 1, ...this.newState()});
+    if (state) historyEntry.paneStates[this.id] = state;
+    if (state === this.state) return;
     this.expire();
-    Object.assign(this, {query, place, data: null, error: null});
+    Object.assign(this, {query, state, data: null, error: null});
     this.draw(this);
   }
 
@@ -58,19 +62,19 @@ class Pane {
     this.#showAge();
   }
 
-  // Reads the data, except what is `kept`. That does not put off its refresh, and is not kept once the refresh is due.
-  async read(kept = null) {
+  // Reads the data, except what is `reused`. That does not put off its refresh, and is ignored once the refresh is due.
+  async read(reused = null) {
     const dueAt = this.#dueAt;
-    if (Date.now() >= dueAt) kept = null;
+    if (Date.now() >= dueAt) reused = null;
     this.expire();
     const {signal} = this.#reading = new AbortController(), beganAt = Date.now();
     try {
-      const data = await this.load(this, signal, kept);
+      const data = await this.load(this, signal, reused);
       if (signal.aborted) return;
       Object.assign(this, {data, error: null});
       this.#reading = null;
-      if (!kept) this.#readAt = beganAt - (data.age_ms ?? 0);
-      this.#dueAt = kept ? dueAt : beganAt + this.pauseMs(Date.now() - beganAt);
+      if (!reused) this.#readAt = beganAt - (data.age_ms ?? 0);
+      this.#dueAt = reused ? dueAt : beganAt + this.pauseMs(Date.now() - beganAt);
       this.draw(this);
     } catch (error) {
       if (!signal.aborted) this.fail(error);
@@ -91,15 +95,15 @@ class Pane {
 
   // Returns as many pages as the user has asked for, beginning with `pages`. `readAfter` reads the one after a page.
   async readPages(pages, readAfter) {
-    const all = [...pages], {place} = this;
-    while (all.at(-1).more && all.length < place.pageCount) all.push(await readAfter(all.at(-1)));
+    const all = [...pages], {state} = this;
+    while (all.at(-1).more && all.length < state.pageCount) all.push(await readAfter(all.at(-1)));
     return all;
   }
 
   // Returns the button for the page after `pages`. It goes when that page comes, so that Tab leads to the new rows.
   moreButton(text, pages) {
     return keyed(`${text} ${pages.length}`, button(text, "more", () => {
-      this.place.pageCount = pages.length + 1;
+      this.state.pageCount = pages.length + 1;
       this.read(this.data);
     }));
   }

@@ -28,9 +28,9 @@ function drawUnlock() {
   if (wasHidden && !find("unlock").hidden && token && document.activeElement === find(`to-${view()}`)) find("token").focus();
 }
 
-async function loadStreams(pane, signal, kept) {
+async function loadStreams(pane, signal, reused) {
   const {query} = pane, readAfter = page => get("streams", {...query, after: page?.next}, signal);
-  return pane.readPages(kept ?? [await readAfter(null)], readAfter);
+  return pane.readPages(reused ?? [await readAfter(null)], readAfter);
 }
 
 function drawStreams(pane) {

@@ -69,13 +69,14 @@ def _types_for(tenant, kind):
     return types
 
 
-def repeat(tenant, random):
-    if requests := tenant.repeatable():
-        _attempt(tenant, random, random.choice(requests[-8:]))
+def repeat(tenant, random, name=None):
+    name = random.choice(list(SOURCES)) if name is None else name
+    if requests := [each for each in tenant.repeatable() if name in each.decisions]:
+        _attempt(tenant, random, random.choice(requests[-5:]))
 
 
 def close(tenant, random):
-    """Write a closing event, and perhaps truncate before it or the one before."""
+    """Write a closing event, perhaps truncate before it or the one before, and repeat an earlier command."""
     options, name = tenant.model.options, random.choice(list(SOURCES))
     request = _draw_request(tenant, random, "execute", {name: [Value("Closed", 0, SOURCES[name]), KEEP]})
     request.refused_at = request.deadline = None
@@ -88,6 +89,8 @@ def close(tenant, random):
         tenant.run.settle()
         if version > 1 and tenant.application.other.store.truncate_stream(name, before=version):
             stream.cut(order)
+    check_store(tenant)
+    repeat(tenant, random, name)
 
 
 def crowd(tenant, random):

@@ -165,7 +165,7 @@ def test_a_reset_says_whether_the_group_was_there(run: Run) -> None:
 
 def test_a_reset_takes_a_checkpoint_and_makes_a_group(run: Run, store: rewind.Store) -> None:
     store.append("a", [NewEvent("T", b"")] * 3)
-    reader = store.read_all(limit=1)
+    reader = store.read_all(limit=1, ordered=False)
     next(reader)
 
     result = run("group", "reset", "new", "--to", reader.checkpoint)

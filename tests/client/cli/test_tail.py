@@ -65,7 +65,10 @@ def test_a_tail_in_json_carries_checkpoints_and_filters(server: Any, store: rewi
     interrupt(process)
 
     assert [(row["stream"], row["version"], row["data"]) for row in rows] == [("order-1", 1, 1), ("order-1", 3, 3)]
-    assert [event.data for event in store.read_all(after=rows[0]["checkpoint"], prefix="order-")] == [b"2", b"3"]
+    assert [event.data for event in store.read_all(after=rows[0]["checkpoint"], prefix="order-", ordered=False)] == [
+        b"2",
+        b"3",
+    ]
 
 
 def test_a_tail_begins_now(server: Any, store: rewind.Store) -> None:

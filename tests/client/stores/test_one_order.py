@@ -17,7 +17,12 @@ from rewind_node.testing import MemoryCluster
 ORDER = attrgetter("timestamp", "partition", "position")
 TYPES = ("A", "B", "C")
 EVENT = NewEvent("A", b"")
-MEMORY_PARTITIONS = 20  # more than a read asks at a time
+MEMORY_PARTITIONS = 20
+
+
+@pytest.fixture(autouse=True)
+def fewer_requests_at_a_time_than_partitions(monkeypatch):
+    monkeypatch.setattr(read, "REQUESTS_MAX", 16)
 
 
 @pytest.fixture(scope="module")
@@ -197,8 +202,8 @@ def test_until_waits_for_a_time_just_ahead_without_pushing_the_clock(connect):
         ({"ordered": 1}, "not True or False"),
         ({"ordered": True, "consistency": "any"}, "ordered=True needs the leaders"),
         ({"until": 1, "consistency": "any"}, "until needs the leaders"),
-        ({"until": 1, "reverse": True}, "no one order to reverse"),
-        ({"reverse": True}, "no one order to reverse"),
+        ({"until": 1, "reverse": True, "ordered": False}, "no one order to reverse"),
+        ({"reverse": True, "ordered": False}, "no one order to reverse"),
     ],
 )
 def test_impossible_reads_are_refused(shell, options, complaint):
@@ -231,9 +236,9 @@ def test_a_deleted_context_ends_ordered_readers(connect):
         read_all(shell, ordered=True)
 
 
-def test_no_cut_is_sent_without_the_new_arguments_or_for_one_partition(connect, monkeypatch):
+def test_no_cut_is_sent_for_an_unordered_read_or_for_one_partition(connect, monkeypatch):
     monkeypatch.delattr(resolver, "Cut")
-    for shell, options in ((connect(), {}), (connect(ordered=True), {"ordered": True})):
+    for shell, options in ((connect(), {"ordered": False}), (connect(ordered=True), {"ordered": True})):
         shell.call("append", "s", EVENT)
 
         assert len(read_all(shell, **options)) == len(shell.take(shell.call("subscribe", **options), 1)) == 1

@@ -19,7 +19,7 @@ from rewind import NewEvent
 EVENT = NewEvent("T", b"")
 HOLDERS = {
     "read": lambda store: store.read("s"),
-    "read_all": lambda store: store.read_all(),
+    "read_all": lambda store: store.read_all(ordered=False),
     "streams": lambda store: store.streams(),
     "subscribe": lambda store: store.subscribe(),
     "subscribe_stream": lambda store: store.subscribe_stream("s"),

@@ -35,8 +35,8 @@ def place(event: rewind.Event) -> tuple[int, int]:
 
 
 def test_a_reader_is_left_and_gone_on_with_in_any_way(store: rewind.Store) -> None:
-    wanted = [place(event) for event in store.read_all()]
-    reader = store.read_all()
+    wanted = [place(event) for event in store.read_all(ordered=False)]
+    reader = store.read_all(ordered=False)
 
     seen = [next(reader)]
     for event in reader:
@@ -55,8 +55,8 @@ def test_a_reader_is_left_and_gone_on_with_in_any_way(store: rewind.Store) -> No
 
 @pytest.mark.parametrize("taken", range(0, 2 * STREAMS + 1, 7))
 def test_the_checkpoint_in_a_loop_includes_the_event_just_yielded_and_no_more(store: rewind.Store, taken: int) -> None:
-    wanted = {place(event) for event in store.read_all()}
-    reader = store.read_all()
+    wanted = {place(event) for event in store.read_all(ordered=False)}
+    reader = store.read_all(ordered=False)
     seen = set()
 
     for event in reader:
@@ -64,7 +64,7 @@ def test_the_checkpoint_in_a_loop_includes_the_event_just_yielded_and_no_more(st
             break
         seen.add(place(event))
         checkpoint = reader.checkpoint
-    rest = [place(event) for event in store.read_all(after=checkpoint if seen else None)]
+    rest = [place(event) for event in store.read_all(after=checkpoint if seen else None, ordered=False)]
 
     assert len(rest) == len(wanted) - len(seen)
     assert set(rest) == wanted - seen
@@ -79,7 +79,7 @@ def test_a_reader_that_failed_fails_again_rather_than_to_seem_to_end(store: rewi
 
     for node in server.cluster.nodes:
         node.answer = answer
-    reader = store.read_all()
+    reader = store.read_all(ordered=False)
 
     for use in (list, list, next):
         with pytest.raises(ProtocolError, match="where there is more"):
@@ -90,8 +90,8 @@ READERS: dict[str, Callable[..., Any]] = {
     "read": lambda store, **options: store.read("s0", **options),
     "read in reverse": lambda store, **options: store.read("s0", reverse=True, **options),
     "read with a limit": lambda store, **options: store.read("s0", limit=8, **options),
-    "read_all": lambda store, **options: store.read_all(**options),
-    "read_all with a limit": lambda store, **options: store.read_all(limit=30, **options),
+    "read_all": lambda store, **options: store.read_all(ordered=False, **options),
+    "read_all with a limit": lambda store, **options: store.read_all(limit=30, ordered=False, **options),
     "streams": lambda store, **options: store.streams(**options),
 }
 

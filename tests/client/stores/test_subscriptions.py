@@ -26,7 +26,7 @@ class Blocking(BlockingShell):
         return self.store.append(stream, list(events), ANY)
 
     def read_all(self, **options: Any) -> list[Any]:
-        return list(self.store.read_all(**options))
+        return list(self.store.read_all(ordered=False, **options))
 
     def subscribe(self, **options: Any) -> Any:
         return self.store.subscribe(**options)
@@ -44,7 +44,7 @@ class Asyncio(AsyncioShell):
 
     def read_all(self, **options: Any) -> list[Any]:
         async def run() -> list[Any]:
-            return [event async for event in self.store.read_all(**options)]
+            return [event async for event in self.store.read_all(ordered=False, **options)]
 
         return self.runner.run(run())
 

@@ -59,7 +59,7 @@ class OrderedRead:
 
     `positions`: after which to start, unless `after` gives a timestamp. `at_least`: positions that must exist.
     `until`: the cut's timestamp, by default now. `seek`: in a context with retention, it makes the requests that find
-    each partition's start position before the cut is taken.
+    each partition's start position before the cut is taken. `resolves_after`: see `CutRequest`.
     """
 
     def __init__(
@@ -76,6 +76,7 @@ class OrderedRead:
         until: int | None,
         seek: Seek | None = None,
         skip_expired: bool = False,
+        resolves_after: bool = True,
     ) -> None:
         self._seek = seek
         self._sought: dict[int, SeekResult] = {}
@@ -89,7 +90,7 @@ class OrderedRead:
         self._received = 0  # So many events were added to the merge.
         self._missing = RANGE_EVENTS_MAX  # A request asks for at most this many events; `limit` lowers it.
         self._reverse = reverse
-        self._after = after
+        self._after, self._resolves_after = after, resolves_after
         self._until = until
         self._merge = Merge(positions, reverse=reverse)
         self._partitions: dict[int, _Partition] = {}  # It is empty until the cut is known.
@@ -140,6 +141,7 @@ class OrderedRead:
             self._timeout_us,
             until=self._until,
             after=self._after,
+            resolves_after=self._resolves_after,
             find_ends=True,
             at_least=self._at_least,
         )

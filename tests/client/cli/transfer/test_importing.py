@@ -57,7 +57,7 @@ def store(server: Any) -> Iterator[rewind.Store]:
 
 def read_all(server: Any, context: str) -> list[Event]:
     with rewind.connect(server.addresses, context=context) as store:
-        return list(store.read_all())
+        return list(store.read_all(ordered=False))
 
 
 @pytest.mark.slow

@@ -98,7 +98,7 @@ def test_eventsourcing_keeps_versions_snapshots_notification_ids_and_tracking(re
 def test_no_mark_is_set_if_the_source_has_changed(run, store, on_postgresql, before):
     old, source = on_postgresql
     old.fill()
-    before("_take_spool", lambda: old.recorder.insert_tracking(Tracking("Shop", 22)))
+    before("_import_rows", lambda: old.recorder.insert_tracking(Tracking("Shop", 22)))
 
     run(source, "--from", "eventsourcing", code=3)
 

@@ -40,7 +40,7 @@ def end():
 def test_a_pooled_session_is_left_as_it_was(run, server, source, before):
     state = "select name, setting from pg_settings union select name, statement from pg_prepared_statements"
     passes = count()
-    before("_take_changes", lambda: next(passes) == 8 and end())
+    before("_import_changes", lambda: next(passes) == 8 and end())
     with server.pgbouncer() as url, psycopg.connect(url, autocommit=True, application_name="shop") as application:
         settings = set(application.execute(state))
 
@@ -51,7 +51,7 @@ def test_a_pooled_session_is_left_as_it_was(run, server, source, before):
 
 
 def test_no_transaction_is_open_while_rewind_is_written(run, database, source, before):
-    before("_take_spool", lambda: database.execute("create table newer partition of events default"))
+    before("_import_rows", lambda: database.execute("create table newer partition of events default"))
 
     assert "20 rows in 5 streams" in run(*source)
 
@@ -76,7 +76,7 @@ def test_a_row_that_was_changed_after_its_copy_gets_into_a_new_context(run, stor
 
 
 def test_an_update_during_an_import_is_noticed_and_a_check_names_its_stream(run, store, database, source, before):
-    before("_take_spool", lambda: database.execute("update events set data = '1' where position = 0"))
+    before("_import_rows", lambda: database.execute("update events set data = '1' where position = 0"))
     run(*source, code=3)
     database.execute("delete from events where stream = 's2'; insert into events values ('s5', 1, 1)")
 
@@ -144,7 +144,7 @@ def test_a_value_that_json_lacks_is_refused_with_its_row_and_column(run, source,
 
 def test_the_usual_timeouts_do_not_end_an_import(run, database, source, before):
     others = "select pg_terminate_backend(pid, 60000) from pg_stat_activity where application_name = 'rewind import'"
-    before("_take_spool", lambda: database.execute(others))  # as `idle_session_timeout` does
+    before("_import_rows", lambda: database.execute(others))  # as `idle_session_timeout` does
     names = "statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout"
     url = source[0] + ("&" if "?" in source[0] else "?") + "options=" + "%20".join(f"-c{n}%3D60s" for n in names)
     are_off = " and ".join(f"current_setting('{name}') = '0'" for name in names)
@@ -161,7 +161,7 @@ def test_a_follower_goes_on_after_its_table_is_rewritten(run, server, database, 
         passes = count()
         before("follow", lambda: migration.execute("alter table events alter version type bigint"))
         before("follow", lambda: pool.submit(commit_once_it_blocks))
-        before("_take_changes", lambda: next(passes) == 1 and end())
+        before("_import_changes", lambda: next(passes) == 1 and end())
 
         assert "20 rows" in run(*source, "--follow")
 

@@ -7,44 +7,30 @@ and ratios are computed within a round. All events are written by commands, one 
 without `speculative`.
 """
 
-import queue
-import random
-import sqlite3
 import statistics
-import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
-from functools import cached_property, partial
+from contextlib import ExitStack
+from functools import partial
 from importlib.metadata import version
 from operator import methodcaller, truediv
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
-from uuid import UUID, uuid4
 
 import click
-import psycopg
 from programs import exit_on_error, rotated, say
-from shops.shop import CENTS, THREADS, TIMEOUT_S, ReadModel, Shop, unique_name
+from shops.shop import SAVED_TOGETHER, THREADS, Shop
+from shops.side import BUYERS, CACHED_PAUSE_S, HANDLER_S, OTHER_EVENTS_PER_S, Side
 from shops.with_eventsourcing import EventsourcingShop
 from shops.with_rewind import RewindShop
 from stores.postgresql_servers import EncryptedPostgresqlServers, PostgresqlServers
 from stores.rewind_servers import EncryptedRewindServers, RewindServers
 from tables import OUTPUT, cell, conditions, publish, rounded
 
-from rewind.app.commands.entries import LEASE_S
 from rewind.bench.fleet import BenchError
 
-STREAM_EVENTS = 20
-WARM_UP = 7 * THREADS  # These commands are not timed. psycopg prepares a statement at its sixth use on a connection.
-PAUSE_S = (0.004, 0.012)  # between the commands whose latency is measured
-# Rewind trusts a cached stream for one second, and `speculative` for five. The pause puts each stream between the two.
-CACHED_PAUSE_S = 2
-CACHED_STREAMS = 240  # At 80 commands a second, so many take the remaining three seconds.
 CACHED = f"commands a second on cached streams after a pause of {CACHED_PAUSE_S} s"
 ENCRYPTED = "new-1,new-16,cold-1,visible-sqlite,reaction"
-SUMMARY = ("new-1", "new-16", "start-1", "visible-sqlite", "many-targets", "rebuild-sqlite")  # for the manual
+SUMMARY = ("new-1", "new-16", "busy", "bulk", "bulk-saved", "visible-sqlite", "many-targets", "rebuild-sqlite")
 
 Figures = dict[str, list[float]]  # each side's figure of each round
 
@@ -57,116 +43,33 @@ WORKLOADS = {
     "cold-16": ("commands a second on cold streams, 16 threads", methodcaller("cold", THREADS)),
     "cached-1": (f"{CACHED}, 1 thread", methodcaller("cached", 1)),
     "cached-16": (f"{CACHED}, 16 threads", methodcaller("cached", THREADS)),
+    "busy": (f"commands a second on one stream, {BUYERS} threads", methodcaller("busy")),
+    "bulk": ("commands a second in a bulk job; `eventsourcing` in a loop", methodcaller("bulk", 1)),
+    "bulk-saved": (
+        f"commands a second in a bulk job; `eventsourcing` saves {SAVED_TOGETHER} at a time",
+        methodcaller("bulk", SAVED_TOGETHER),
+    ),
+    "long": ("ms to load a long stream with closing events or snapshots", methodcaller("long_ms")),
     "visible-sqlite": ("ms from a command to its read model in SQLite", methodcaller("visible_ms", in_sqlite=True)),
     "visible-pg": ("ms from a command to its read model in PostgreSQL", methodcaller("visible_ms", in_sqlite=False)),
+    "visible-beside": (
+        f"ms from a command to its read model in SQLite, beside {OTHER_EVENTS_PER_S} other events a second",
+        methodcaller("visible_beside_ms"),
+    ),
     "reaction": ("ms from a command to its reaction", methodcaller("reaction_ms")),
     "one-target": ("reactions a second on one target", methodcaller("reactions", one_target=True)),
     "many-targets": ("reactions a second on many targets", methodcaller("reactions", one_target=False)),
     "rebuild-sqlite": ("events a second in a rebuild into SQLite", methodcaller("rebuild", in_sqlite=True)),
     "rebuild-pg": ("events a second in a rebuild into PostgreSQL", methodcaller("rebuild", in_sqlite=False)),
+    "rebuild-bulk": (
+        "events a second in a rebuild into PostgreSQL, with one statement a batch",
+        methodcaller("rebuild", in_sqlite=False, in_bulk=True),
+    ),
+    "slow-handler": (
+        f"events a second if a handler waits {1000 * HANDLER_S:g} ms",
+        methodcaller("slow_handler"),
+    ),
 }
-
-
-def rate(command: Callable[[UUID], object], orders: Sequence[UUID], threads: int = THREADS) -> float:
-    """Execute a command for each order, and return how many that were a second."""
-    began_s = time.perf_counter()
-    with ThreadPoolExecutor(threads) as pool:
-        list(pool.map(lambda first: list(map(command, orders[first::threads])), range(threads)))
-    return len(orders) / (time.perf_counter() - began_s)
-
-
-def new_orders(count: int) -> list[UUID]:
-    """Return the IDs of some orders."""
-    return [uuid4() for _ in range(count)]
-
-
-class Side:
-    """The workloads on the shops of one side. A round has `size` commands or reactions."""
-
-    def __init__(self, open_shop: Callable[[], Shop], size: int, postgresql: str, stack: ExitStack) -> None:
-        self._open, self._size, self._postgresql, self._stack = open_shop, size, postgresql, stack
-        self._folder = Path(stack.enter_context(TemporaryDirectory(prefix="rewind-applications-")))
-        self._orders, self._items = new_orders(size), 0  # in `_history`
-
-    @cached_property
-    def _history(self) -> Shop:
-        shop = self._stack.enter_context(closing(self._open()))
-        rate(shop.place, self._orders)
-        for _ in range(STREAM_EVENTS - 1):
-            self._add_items(shop, self._orders, THREADS)
-        return shop
-
-    def _add_items(self, shop: Shop, orders: Sequence[UUID], threads: int) -> float:
-        self._items += len(orders)
-        shop.tune_for(threads)
-        return rate(shop.add_item, orders, threads)
-
-    def new(self, threads: int, method: str = "place") -> float:
-        """Return the rate of commands that begin a stream."""
-        with closing(self._open()) as shop:
-            shop.tune_for(threads)
-            rate(getattr(shop, method), new_orders(WARM_UP), threads)
-            return rate(getattr(shop, method), new_orders(self._size), threads)
-
-    def cold(self, threads: int) -> float:
-        """Return the rate of commands that must read their stream. Each round makes the streams one event longer."""
-        self._history.empty_cache()
-        return self._add_items(self._history, self._orders, threads)
-
-    def cached(self, threads: int) -> float:
-        """Return the rate of commands on streams that this process has written last, before a pause."""
-        shop, orders, began_s = self._history, self._orders[:CACHED_STREAMS], time.perf_counter()
-        self._add_items(shop, orders, THREADS)
-        written_s = time.perf_counter() - began_s
-        time.sleep(CACHED_PAUSE_S)
-        found = self._add_items(shop, orders, threads)
-        if CACHED_PAUSE_S + max(written_s, len(orders) / found) >= LEASE_S:
-            raise BenchError(f"cached streams became older than {LEASE_S:g} s on this machine; give a smaller --size")
-        return found
-
-    def visible_ms(self, *, in_sqlite: bool) -> float:
-        """Return the median time from the beginning of a command until its caller knows that a read model has it."""
-        model = self._model(in_sqlite)
-        with closing(self._open()) as shop, shop.projecting(model) as wait:
-            shop.tune_for(1)
-            return self._latency_ms(lambda order: wait(shop.place(order)))
-
-    def reaction_ms(self) -> float:
-        """Return the median time from the beginning of a command until its reaction is durable."""
-        done = queue.SimpleQueue[None]()
-        with closing(self._open()) as shop, shop.reacting(False, partial(done.put, None)):
-            shop.tune_for(1)
-            return self._latency_ms(lambda order: (shop.place(order), done.get(timeout=TIMEOUT_S)))
-
-    def _latency_ms(self, operation: Callable[[UUID], object]) -> float:
-        times_s = []
-        for order in new_orders(WARM_UP + self._size // 8):
-            time.sleep(random.uniform(*PAUSE_S))
-            began_s = time.perf_counter()
-            operation(order)
-            times_s.append(time.perf_counter() - began_s)
-        return 1000 * statistics.median(times_s[WARM_UP:])
-
-    def reactions(self, *, one_target: bool) -> float:
-        """Return the rate at which one process works off a backlog of orders, from its first reaction on."""
-        done = queue.SimpleQueue[float]()
-        with closing(self._open()) as shop:
-            rate(shop.place, new_orders(self._size))
-            with shop.reacting(one_target, lambda: done.put(time.perf_counter())):
-                times_s = [done.get(timeout=TIMEOUT_S) for _ in range(self._size)]
-        return (self._size - 1) / (max(times_s) - min(times_s))
-
-    def rebuild(self, *, in_sqlite: bool) -> float:
-        """Return the rate at which a new projection applies the history, and check its result."""
-        seconds = self._history.rebuild_s(model := self._model(in_sqlite))
-        connection: Any = sqlite3.connect(model.path) if model.path else psycopg.connect(self._postgresql)
-        with closing(connection):
-            if (found := connection.execute(model.totals).fetchone()) != (self._size, self._items * CENTS):
-                raise BenchError(f"a read model has the wrong totals {found}")
-        return (self._size + self._items) / seconds
-
-    def _model(self, in_sqlite: bool) -> ReadModel:
-        return ReadModel(self._folder / unique_name() if in_sqlite else None)
 
 
 def measure(workloads: Sequence[str], rounds: int, size: int, *, is_encrypted: bool) -> dict[str, Figures]:

@@ -10,15 +10,16 @@ either. So the projection here is a loop of our own over the library's subscript
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
-from itertools import chain, islice
+from functools import cached_property
+from itertools import batched, chain, islice
 from typing import Any
 from uuid import UUID, uuid4
 
 import psycopg
-from eventsourcing.application import AggregateNotFoundError, Application
+from eventsourcing.application import AggregateNotFoundError, Application, Repository
 from eventsourcing.persistence import InfrastructureFactory, Mapper, StoredEvent
 from eventsourcing.projection import ApplicationSubscription, EventSourcedProjection, EventSourcedProjectionRunner
 from eventsourcing.utils import Environment, get_topic, resolve_topic
@@ -66,6 +67,16 @@ class Reserved(ShopEvent, frozen=True):
     order: UUID
 
 
+class Viewed(ShopEvent, frozen=True):
+    """An event that no projection wants."""
+
+
+class Snapshot(ShopEvent, frozen=True):
+    """An order's stored state."""
+
+    total: int
+
+
 class State(Struct, frozen=True):
     """An order, or the target of reactions. The library caches a state that is saved with its event."""
 
@@ -77,7 +88,7 @@ class State(Struct, frozen=True):
 def _fold(state: State | None, events: Iterable[ShopEvent]) -> State | None:
     for event in events:
         cents = state.cents + event.cents if state and isinstance(event, ItemAdded) else 0
-        state = State(event.originator_id, event.originator_version, cents)
+        state = State(event.originator_id, event.originator_version, event.total if type(event) is Snapshot else cents)
     return state
 
 
@@ -99,11 +110,12 @@ class _View:
     def __init__(self, shop: Application[UUID], recorder: Any, model: ReadModel) -> None:
         self._shop, self._recorder, self._model = shop, recorder, model
         self._committed, self._changed = 0, threading.Condition()
+        self._topics = [get_topic(Placed), get_topic(ItemAdded)]
         self.head = shop.recorder.max_notification_id() or 0
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        with ApplicationSubscription(self._shop) as subscription:
+        with ApplicationSubscription(self._shop, topics=self._topics) as subscription:
             (thread := threading.Thread(target=self._follow, args=[subscription])).start()
             try:
                 yield
@@ -118,12 +130,13 @@ class _View:
             batch = list(chain([first], islice(subscription, more)))
             with self._recorder.datastore.transaction(commit=True) as tx:
                 self._recorder._insert_tracking(tx, batch[-1][1])
-                with tx.connection.pipeline() if more and not model.path else nullcontext():
-                    for value, _ in batch:
-                        if isinstance(value, ItemAdded):
-                            tx.execute(model.update, (value.cents, str(value.originator_id)))
-                        else:
-                            tx.execute(model.insert, (str(value.originator_id), str(value.customer)))
+                events = ((str(value.originator_id), value) for value, _ in batch)
+                if model.in_bulk:
+                    model.apply_many(tx, events)
+                else:
+                    with tx.connection.pipeline() if more and not model.path else nullcontext():
+                        for order, value in events:
+                            model.apply(tx, order, value)
             with self._changed:
                 self._committed = batch[-1][1].notification_id
                 self._changed.notify_all()
@@ -148,7 +161,7 @@ class EventsourcingShop:
         with psycopg.connect("postgresql://{user}@{host}:{port}/{database}".format(**address)) as connection:
             connection.execute(f"CREATE SCHEMA {name}")  # Applications in one schema replace each other's function.
         self._env[f"{name.upper()}_POSTGRES_SCHEMA"] = name
-        self._shop = self._class(self._env)
+        self._shop, self._lock = self._class(self._env), threading.Lock()
         self._shop.recorder.datastore.pool.wait()
         self._env["POSTGRES_POOL_SIZE"] = "2"  # Workers need no more, and would open them while they are timed.
 
@@ -161,9 +174,39 @@ class EventsourcingShop:
 
     def add_item(self, order: UUID) -> None:
         """Add an item."""
+        self._shop.save(*self._with_item(order))
+
+    def _with_item(self, order: UUID) -> tuple[ItemAdded, State | None]:
         state = self._shop.repository.get(order, projector_func=_fold)
         added = ItemAdded(order, state.version + 1, datetime.now(UTC), uuid4(), SKU, ITEM, CENTS)
-        self._shop.save(added, _fold(state, [added]))
+        return added, _fold(state, [added])
+
+    def add_to_busy(self, order: UUID) -> None:
+        """Add an item under a lock, which is faster than to repeat after a conflict."""
+        with self._lock:
+            self.add_item(order)
+
+    def add_to_each(self, orders: Sequence[UUID], saved_together: int) -> None:
+        """Add items in a loop."""
+        for together in batched(orders, saved_together, strict=False):
+            self._shop.save(*chain.from_iterable(map(self._with_item, together)))
+
+    @cached_property
+    def _from_snapshots(self) -> Any:
+        return Repository(self._shop.events, snapshot_store=self._shop.construct_snapshot_store())
+
+    def close_period(self, order: UUID) -> None:
+        """Store a snapshot."""
+        state = self._shop.repository.get(order, projector_func=_fold)
+        self._from_snapshots.snapshot_store.put([Snapshot(order, state.version, datetime.now(UTC), state.cents)])
+
+    def load_cold(self, order: UUID) -> int:
+        """Load an order from its snapshot."""
+        return int(self._from_snapshots.get(order, projector_func=_fold).cents)
+
+    def view_page(self, visit: UUID) -> None:
+        """Append an event of another topic."""
+        self._shop.save(Viewed(visit, 1, datetime.now(UTC)))
 
     def tune_for(self, threads: int) -> None:
         """Switch `POSTGRES_ENABLE_DB_FUNCTIONS`, and keep the cache and the pool."""

@@ -8,7 +8,7 @@ from app_examples.domain import CODEC, Added, add, append, refuse
 
 from rewind import EventsDeleted, InvalidArgument
 from rewind.app import Codec, Commands, Reactor, Timer, Timers
-from rewind.app.commands import closing_events, entries
+from rewind.app.commands import closing_events, entries, folding
 
 AT = datetime(2999, 1, 1, tzinfo=UTC)
 
@@ -50,6 +50,16 @@ def test_a_fold_begins_at_the_last_closing_event_also_for_a_past_state(make, fol
     monkeypatch.setattr(entries, "LEASE_S", 0)
     assert reader.load("s").state == reader.load("s").state == 10
     assert folded == [Carried(6), Added(4)]
+
+
+@pytest.mark.parametrize("later", range(6))
+def test_a_closing_event_is_found_also_beyond_the_first_read(make, folded, monkeypatch, later):
+    monkeypatch.setattr(folding, "NEAR_EVENTS", 4)
+    for each in add(1, 2), close, add(*[1] * later):
+        make().execute("s", each)
+
+    assert make().load("s").state == 3 + later
+    assert folded == [Carried(3), *[Added(1)] * later]
 
 
 def test_an_id_is_known_for_its_lifetime(make):

@@ -1,5 +1,6 @@
 """A submitted append is not lost in silence, even if its program neither closes the store nor looks at the future."""
 
+import asyncio
 import gc
 import subprocess
 import sys
@@ -14,16 +15,37 @@ BLOCKING = """
 store = rewind.connect(url)
 futures = [store.submit(stream, event, expected) for expected in versions]
 """
-ASYNCIO = """
-async def main():
-    store = await rewind.connect_async(url)
+SUBMIT = """
+async def submit(store=None):
+    store = store or await rewind.connect_async(url)
     for expected in versions:
         await store.submit(stream, event, expected)
+"""
+ASYNCIO = f"{SUBMIT}asyncio.run(submit())"
+# gunicorn's ASGI worker ends like this, without `shutdown_asyncgens`.
+OWN_LOOP = f"""{SUBMIT}
+loop = asyncio.new_event_loop()
+loop.run_until_complete(submit())
+for task in asyncio.all_tasks(loop):
+    task.cancel()
+    loop.run_until_complete(asyncio.wait([task]))
+loop.close()
+"""
+CANCELLED_TASK = f"""{SUBMIT}
+async def submit_when_cancelled(store):
+    try:
+        await asyncio.Future()
+    finally:
+        await submit(store)
+async def main():
+    return asyncio.create_task(submit_when_cancelled(await rewind.connect_async(url)))
 asyncio.run(main())
 """
 
 
-@pytest.mark.parametrize("program", [BLOCKING, ASYNCIO], ids=["blocking", "asyncio"])
+@pytest.mark.parametrize(
+    "program", [BLOCKING, ASYNCIO, OWN_LOOP, CANCELLED_TASK], ids=["blocking", "asyncio", "own loop", "cancelled task"]
+)
 def test_an_exit_waits_for_the_appends_and_reports_those_that_fail(memory, program):
     stream = uuid4().hex
     setup = f"import asyncio, rewind; url, stream = {memory.url!r}, {stream!r}; event = rewind.NewEvent('T', b'')"
@@ -37,6 +59,16 @@ def test_an_exit_waits_for_the_appends_and_reports_those_that_fail(memory, progr
 
     with rewind.connect(memory.url) as store:
         assert (store.version(stream), ended.stderr.count("expected version 7")) in ((500, 1), (500, 2))
+
+
+@pytest.mark.asyncio
+async def test_a_program_that_awaits_all_tasks_waits_for_its_appends_and_goes_on(memory):
+    async with rewind.connect_async(memory.url) as store:
+        future = await store.submit(uuid4().hex, rewind.NewEvent("T", b""))
+
+        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+
+        assert future.result().version == 1
 
 
 def test_only_an_error_that_nobody_has_retrieved_is_logged(memory, caplog):

@@ -227,10 +227,10 @@ class Writer:
         batch = AppendBatch(1, self.context, self.session, self.epoch, low, self.client.deadline_us, 0)
         self.client.send(self.leader, batch, *pack_runs([replace(run, **fields)]))
 
-    def read(self, follower=None, at_least=0):
-        """Send a read of the whole stream: to a follower, or else a fresh one."""
-        wanted = 0, 99, 1 << 20, False, follower is None, at_least, self.client.deadline_us
-        self.client.send(follower or self.leader, ReadStream(len(self.history), 1, self.context, "a", *wanted))
+    def read(self, host=None, at_least=0, deadline_us=None):
+        """Send a read of the whole stream: to a host, or else a fresh one."""
+        wanted = 0, 99, 1 << 20, False, host is None, at_least, deadline_us or self.client.deadline_us
+        self.client.send(host or self.leader, ReadStream(len(self.history), 1, self.context, "a", *wanted))
 
     def wait(self, turns=8):
         """Let milliseconds pass, and return the codes of their replies. `chunks` collects what reads return."""
@@ -275,6 +275,13 @@ def read_without_its_round(writer, _):
     for host in writer.followers:
         host.paused = False
     assert writer.wait() == [Code.OK]
+
+
+def late_read_behind_an_unapplied_entry(writer, _):
+    writer.append(**erasure(bytes(range(16))))
+    # It needs a round, and its deadline only says when to try another replica if this one lags.
+    writer.read(writer.leader, writer.sequence, deadline_us=writer.leader.state.now_us + 1000)
+    assert writer.wait() == [Code.OK] * 2
 
 
 def more_reads_than_fit_into_a_turn(writer, patch):
@@ -415,6 +422,7 @@ def followers_around_an_erasure(writer, _):
     [
         read_behind_an_unapplied_entry,
         read_without_its_round,
+        late_read_behind_an_unapplied_entry,
         more_reads_than_fit_into_a_turn,
         long_tail,
         large_draft,

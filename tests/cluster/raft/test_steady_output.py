@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from rewind_cluster.entry import RECORDS, Entry
 from rewind_cluster.raft.deferred_followers import REPLY_TIMEOUT_US
 from rewind_cluster.raft.messages import AppendReply, Envelope, Heartbeat, HeartbeatReply, ReplicaId, Vote, pack_inline
 from rewind_cluster.raft.options import RaftOptions
@@ -65,6 +66,26 @@ def test_a_follower_takes_entries_that_continue_its_log_and_counts_them_after_th
     assert follower.log.persisted == reply.index - 1
     assert follower.persisted_steady(reply.term, reply.index)
     assert follower.log.persisted == reply.index
+
+
+def test_a_steady_append_restarts_the_election_timer(group):
+    follower = group.raft(2)
+    deadline_us = follower.deadline_us
+
+    assert follower.step_append(1, next_append(group), deadline_us - 1)
+
+    assert follower.deadline_us > deadline_us
+
+
+def test_a_reply_that_needs_no_message_leaves_a_requested_round_due(group):
+    leader, reply = group.raft(1), HeartbeatReply(1, 1, False)
+    leader.step_leader(2, reply, group.now_us)
+    assert not leader.has_output
+    leader.read()
+
+    leader.step_leader(2, reply, group.now_us)
+
+    assert leader.has_output
 
 
 def test_an_entry_is_committed_only_once_the_leader_has_it_on_disk_too(group):
@@ -147,19 +168,24 @@ def test_a_sole_voter_is_never_steady_because_its_own_sync_commits(make_group):
     assert group.raft(1).take_steady(group.now_us) is None
 
 
-@pytest.mark.parametrize("obstacle", ["sender", "term", "gap", "damaged entry", "full disk", "quarantine"])
+@pytest.mark.parametrize(
+    "obstacle", ["sender", "term", "gap", "damaged entry", "entry's term", "compacted entry", "full disk", "quarantine"]
+)
 def test_a_follower_leaves_any_other_append_to_the_general_step(group, obstacle):
     follower, append = group.raft(2), next_append(group)
-    last_index = follower.log.last_index
+    last_index, entry = follower.log.last_index, Entry.decode(append.entries[0])
     follower.storage_full = obstacle == "full disk"
     if obstacle == "quarantine":
         follower.quarantine()
         step(group, 1, 2, Heartbeat(1, 0, 0))
         follower.take()
+    of_term_2 = Entry.build(RECORDS, 2, entry.index, entry.timestamp, entry.previous_digest)
     changes = {
         "term": {"term": 2},
         "gap": {"prev_index": last_index + 1},
-        "damaged entry": {"entries": [append.entries[0][:-1]]},
+        "damaged entry": {"entries": [entry.data[:-1]]},
+        "entry's term": {"entries": [of_term_2.data]},
+        "compacted entry": {"entries": [entry.as_gap(entry.index, entry.previous_digest, entry.index + 1).data]},
     }
 
     sender, append = 3 if obstacle == "sender" else 1, replace(append, **changes.get(obstacle, {}))

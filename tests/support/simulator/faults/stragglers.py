@@ -81,11 +81,12 @@ def slow_apply(it: "ActiveFault") -> None:
     for partition in range(1, it.world.shape.partitions + 1):
         if (host := it.world.leader(partition)) is not None:
             replica = it.world.replica(host, partition)
-            replica._apply = partial(_apply_nothing, host)
-            it.world.at(it.world.now_us + it.fault.for_us, vars(replica).pop, "_apply", None)
+            for name in ("_apply", "apply_steady"):
+                setattr(replica, name, partial(_apply_nothing, host))
+                it.world.at(it.world.now_us + it.fault.for_us, vars(replica).pop, name, None)
 
 
-def _apply_nothing(host: "Host", _new_bytes: int) -> None:
+def _apply_nothing(host: "Host", _new_bytes: int = 0) -> None:
     host.watch.now_us += APPLY_US
 
 

@@ -46,10 +46,13 @@ def test_a_deletion_and_a_mark_pass_behind_a_backlog_of_refused_appends(world):
 def test_a_batch_whose_refusal_is_late_is_not_resent_as_in_doubt(world):
     first = world.write()
     world.until(lambda: world.state.metrics.contexts[world.team.origin.context].refusals, poll_us=10)
+    world.run_until(world.leads(1).watch.now_us)  # The turn ends, so the refusal has left the node.
     world.leads(1).pause(300_000)
 
     second = world.write()
-    world.finish(first, second)
+    world.finish(first)
+    assert second.error is None
+    world.finish(second)
 
     assert type(first.error) is type(second.error) is StorageFull
 

@@ -71,6 +71,19 @@ async def test_a_program_that_awaits_all_tasks_waits_for_its_appends_and_goes_on
         assert future.result().version == 1
 
 
+@pytest.mark.asyncio
+async def test_appends_share_one_task_which_ends_when_the_store_closes(memory, monkeypatch):
+    monkeypatch.setattr("rewind.engine.loop.GUARD_MIN_US", 3_600_000_000)
+    before, seen = asyncio.all_tasks(), set()
+    async with rewind.connect_async(memory.url) as store:
+        for _ in range(3):
+            await (await store.submit(uuid4().hex, rewind.NewEvent("T", b"")))
+            await store.version("s")
+            seen |= asyncio.all_tasks() - before
+
+    assert [task.done() for task in seen] == [True]
+
+
 def test_only_an_error_that_nobody_has_retrieved_is_logged(memory, caplog):
     with rewind.connect(memory.url) as store:
         futures = [store.submit(f"s-{number}", rewind.NewEvent("T", b""), 7) for number in range(3)]

@@ -238,7 +238,6 @@ def test_events_that_a_released_version_wrote_leave_all_files_after_the_upgrade(
 def test_a_corrupt_key_that_no_reader_needs_does_not_keep_deleted_data_on_the_disk(make_cluster, table, byte, bit):
     cluster = make_cluster(nodes=1, partitions=1, program=(*python_with("rewind_node"), "-c", NODE_WITH_SHORT_DELAYS))
     with rewind.connect(cluster.serve().url, timeout=60) as store:
-        # A tag raises the data format at once. In its first second, a new node would store entries whole.
         store.append("first", NewEvent("Tagged", b"", tags=["any"]))
         for number in range(60):
             store.append(f"stream-{number}", NewEvent("Public", bytes(14_000)))

@@ -17,9 +17,9 @@ OVERDUE_MAX = 32  # Each overdue call holds a thread and a connection, so such c
 
 
 class TimeLimits:
-    """Runs work in a thread or task of its own, which the caller leaves behind at the deadline."""
+    """Runs work in a thread of its own, or a task with `Asyncio`, which the caller leaves behind at the deadline."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime | None) -> None:
         self._is_asyncio = isinstance(runtime, Asyncio)
         self._overdue: set[object] = set()
 

@@ -15,6 +15,11 @@ from rewind.app.projections.databases import BUSY_PAUSE_S
 _owners: dict[int, object] = {}  # the thread or task that uses a connection, by the connection's `id`
 
 
+def caller_in(runtime: Runtime) -> object:
+    """Return the running task or thread."""
+    return asyncio.current_task() if isinstance(runtime, Asyncio) else threading.current_thread()
+
+
 class Turns:
     """The turns of one `begin`. Each lasts until its `ExitStack` is closed."""
 
@@ -53,7 +58,7 @@ class Turns:
             raise cancellation
 
     def _take(self, connection: object, turn: ExitStack) -> bool:
-        caller = asyncio.current_task() if isinstance(self._runtime, Asyncio) else threading.current_thread()
+        caller = caller_in(self._runtime)
         if _owners.get(id(connection)) is caller:
             return True
         if _owners.setdefault(id(connection), caller) is not caller:

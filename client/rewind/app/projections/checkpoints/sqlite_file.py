@@ -27,6 +27,7 @@ class SqliteCheckpoint(SqlCheckpoint):
     """
 
     _begin: SqliteFile
+    _dialect = "sqlite"
 
     def __init__(self, runtime: Runtime, begin: SqliteFile, name: str, selection: str) -> None:
         super().__init__(runtime, begin, name, selection)

@@ -3,6 +3,7 @@
 import inspect
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from contextvars import ContextVar
 from typing import Any
 
 from rewind.app.base.runtimes import Asyncio, Runtime, resolve
@@ -12,7 +13,7 @@ from rewind.app.projections.checkpoints.base import (
     Checkpoint,
     LockedError,
 )
-from rewind.app.projections.checkpoints.shared_connections import Turns
+from rewind.app.projections.checkpoints.shared_connections import Turns, caller_in
 from rewind.app.projections.databases import SqliteFile
 from rewind.errors import InvalidArgument
 
@@ -25,6 +26,23 @@ _SET_LOCK_TIMEOUT_MS = {"postgresql": "SET LOCAL lock_timeout = {}", "sqlite": "
 # A statement that returns this column saves the round trip that restores the connection's own lock timeout.
 RESTORE_LOCK_TIMEOUT = "set_config('lock_timeout', :own_ms, true) AS restored"
 
+_NOT_DJANGO_ATOMIC = "Django's `atomic` does not say which connection it uses: give django_atomic(), or call that"
+_is_entering = ContextVar("is_entering", default=False)  # whether a `begin` of an unknown kind is being entered
+
+
+class WrapsDjango(BaseException):
+    """A `begin` has called `django_atomic()`, which is the argument, so its checkpoint must be of Django's kind.
+
+    It comes before Django connects, which could wait for a pool or block an event loop. It is no `Exception`, so that
+    the `begin` does not take it for a failure.
+    """
+
+
+def report_django(database: object) -> None:
+    """Raise `WrapsDjango` if the caller is a `begin` that was not known to use Django."""
+    if _is_entering.get():
+        raise WrapsDjango(database)
+
 
 def _refuse_asyncpg(source: object) -> None:
     if drivers.is_from("asyncpg", source):
@@ -36,16 +54,22 @@ def _refuse_asyncpg(source: object) -> None:
 class SqlTransactions(Checkpoint):
     """The base of `SqlCheckpoint`. Each statement may use the parameters `:name` and `:selection`."""
 
+    _dialect = ""  # Unless a subclass knows it, the first transaction shows it.
+
     def __init__(self, runtime: Runtime, begin: Any, name: str, selection: str) -> None:
         super().__init__(runtime, begin, name, selection)
         self._turns = Turns(runtime, begin)
-        self._dialect = ""
         self._has_functions = False  # whether this user may call PostgreSQL's functions that save round trips
 
     @property
     def is_bound_to_thread(self) -> bool:
         """Whether another thread might get another database, or an error."""
         return self._turns.pool is not None
+
+    @property
+    def may_hang(self) -> bool:
+        """Whether the database may be a server, for which a driver can wait for ever."""
+        return self._dialect != "sqlite"
 
     async def _commit_all(self, statements: list[tuple[str, dict[str, str]]]) -> None:
         """Execute statements, each with its values, atomically."""
@@ -64,7 +88,6 @@ class SqlTransactions(Checkpoint):
         """Yield a transaction and the rows of its first statement. Raise `LockedError` if that waits for `wait_s`."""
         is_read = statement.startswith("SELECT")
         async with self._transaction(wait_s, is_read=is_read) as tx:
-            self._dialect = drivers.dialect_of(tx)
             yield tx, await self._execute_within(wait_s, tx, statement, is_read=is_read, **values)
 
     async def _execute_within(self, wait_s: float, tx: Any, statement: str, is_read: bool, **values: str) -> list[Any]:
@@ -93,9 +116,15 @@ class SqlTransactions(Checkpoint):
         with ExitStack() as turn:
             await self._turns.before_begin(turn, wait_s)
             async with AsyncExitStack() as transaction:
-                tx = await self._enter(transaction)
+                with _is_entering.set(True):
+                    tx = await self._enter(transaction)
                 _refuse_asyncpg(tx)
+                if drivers.is_from("django", tx):
+                    raise InvalidArgument(_NOT_DJANGO_ATOMIC)
                 await self._turns.after_begin(tx, turn)
+                self._dialect = drivers.dialect_of(tx)
+                if self._dialect == "postgresql":
+                    turn.enter_context(drivers.in_use(await drivers.connection_of(tx), caller_in(self._runtime)))
                 yield tx
 
     async def _enter(self, transaction: AsyncExitStack) -> Any:
@@ -104,7 +133,7 @@ class SqlTransactions(Checkpoint):
             manager = await manager
         _refuse_asyncpg(manager)
         if drivers.is_from("django", manager):
-            raise InvalidArgument("Django's `atomic` does not say which connection it uses: give django_atomic()")
+            raise InvalidArgument(_NOT_DJANGO_ATOMIC)
         if drivers.is_from("psycopg", manager) and hasattr(manager, "close") and not getattr(manager, "_pool", None):
             # The `with` of a psycopg connection leaves the connection open if the commit fails.
             transaction.push_async_callback(lambda: resolve(manager.close()))

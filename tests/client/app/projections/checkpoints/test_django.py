@@ -17,7 +17,7 @@ from waiting import until
 
 import rewind
 from rewind import InvalidArgument
-from rewind.app import AsyncProjection, Projection, ProjectionFailed, Reactor, Timer, Timers, django_atomic
+from rewind.app import Projection, ProjectionFailed, Reactor, Timer, Timers, django_atomic
 
 BOTH = pytest.mark.parametrize("vendor", ["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
 
@@ -215,14 +215,6 @@ def test_mistakes_are_refused(store, monkeypatch):
     monkeypatch.setitem(connections["default"].settings_dict, "AUTOCOMMIT", value=False)
     with pytest.raises(InvalidArgument, match="AUTOCOMMIT"):
         django_atomic()
-
-
-@pytest.mark.asyncio
-@pytest.mark.usefixtures("lines")
-async def test_asyncio_is_refused(url):
-    async with rewind.connect_async(url) as awaited:
-        with pytest.raises(InvalidArgument, match="use Projection"):
-            AsyncProjection(awaited, "lines", CODEC, django_atomic(), refuse)
 
 
 @pytest.fixture

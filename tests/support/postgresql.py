@@ -27,14 +27,14 @@ class Server:
         self.control("start", "-o", f"-F -h '' -k {self.directory}")
 
     @contextmanager
-    def pgbouncer(self):
-        """Yield the URL of a pool of one session, which clients share from transaction to transaction."""
+    def pgbouncer(self, sessions=1):
+        """Yield the URL of a pool of sessions, which clients share from transaction to transaction."""
         program = shutil.which("pgbouncer") or shutil.which("/usr/sbin/pgbouncer")
         assert program, "this test needs PgBouncer: apt-get install pgbouncer"
         (settings := self.directory / "pgbouncer.ini").write_text(
             f"[databases]\npostgres = host={self.directory} user=test\n[pgbouncer]\nauth_type = any\n"
             f"unix_socket_dir = {self.directory}\nlisten_port = {POOL_PORT}\n"
-            "pool_mode = transaction\ndefault_pool_size = 1\n"
+            f"pool_mode = transaction\ndefault_pool_size = {sessions}\n"
         )
         with subprocess.Popen([program, "-q", settings], user=USER, cwd=self.directory) as process:
             try:

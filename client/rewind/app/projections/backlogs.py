@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from rewind.app.base.runtimes import now_s
 from rewind.app.projections.checkpoints.base import NO_PARTITION, ClaimedError
-from rewind.app.projections.checkpoints.batches import Batch, batch_ends
+from rewind.app.projections.checkpoints.batches import Batch, BatchSize, batch_ends
 from rewind.app.projections.checkpoints.positions import includes, lowest, origin_of, positions_of
 from rewind.app.projections.commits import WentBackError
 from rewind.core.base.seen import Seen
@@ -30,13 +30,13 @@ CLAIM_PAUSE_S = 0.05  # A partition's holder takes its next events too, so the o
 
 
 class Backlog(ABC):
-    """`is_busy`: `commit` may have more to do, even without further events. `limit`: the events in a batch."""
+    """`is_busy`: `commit` may have more to do, even without further events."""
 
     is_busy = False
 
-    def __init__(self, start: str, limit: int, commit: Commit) -> None:
+    def __init__(self, start: str, size: BatchSize, commit: Commit) -> None:
         self.start = start
-        self._limit = limit
+        self._size = size
         self._commit = commit
 
     @abstractmethod
@@ -67,10 +67,10 @@ class Backlog(ABC):
 class SerialBacklog(Backlog):
     """Commits all events in their order, with the lock on the whole checkpoint. `commit` must commit a whole batch."""
 
-    def __init__(self, start: str, limit: int, commit: Commit) -> None:
-        super().__init__(start, limit, commit)
+    def __init__(self, start: str, size: BatchSize, commit: Commit) -> None:
+        super().__init__(start, size, commit)
         self._events: list[Event] = []
-        self._enough = limit
+        self._enough = size.events
 
     def __iter__(self) -> Iterator[Event]:
         return iter(self._events)
@@ -87,11 +87,11 @@ class SerialBacklog(Backlog):
     async def commit(self, end: str, seen: Mapping[int, Seen], *, is_complete: bool) -> None:
         """Commit all batches that are ready."""
         rest = Batch(self.start, self._events, end, seen)
-        for first, last in pairwise([0, *batch_ends(rest.events, self._limit, is_complete=is_complete)]):
+        for first, last in pairwise([0, *batch_ends(rest.events, self._size.events, is_complete=is_complete)]):
             batch, rest = rest.split(last - first)
             await self._commit(batch)
         self.start, self._events = rest.start, rest.events
-        self._enough = len(rest.events) + max(self._limit, len(rest.events))
+        self._enough = len(rest.events) + max(self._size.events, len(rest.events))
 
 
 class _Hold(NamedTuple):
@@ -109,11 +109,11 @@ class ParallelBacklog(Backlog):
     oldest event, so that the partitions advance together, and none is left over at the end of a rebuild.
     """
 
-    def __init__(self, start: str, limit: int, commit: Commit) -> None:
-        super().__init__(start, limit, commit)
+    def __init__(self, start: str, size: BatchSize, commit: Commit) -> None:
+        super().__init__(start, size, commit)
         self._stored = start  # as last read
         self._queues: dict[int, list[Event]] = {}  # None is empty.
-        self._size = 0
+        self._bytes = 0
         self._last_partition = NO_PARTITION  # Nodes send whole entries, so only this one's last append may lack events.
         self._holds: dict[int, _Hold] = {}
         self._tried: set[int] = set()  # since its last commit. These come last, so that each partition gets a turn.
@@ -125,13 +125,13 @@ class ParallelBacklog(Backlog):
     @property
     def room(self) -> int:
         """How many events it takes now."""
-        return AHEAD_EVENTS if self._size < AHEAD_BYTES or self._needs_more else 0
+        return AHEAD_EVENTS if self._bytes < AHEAD_BYTES or self._needs_more else 0
 
     def add(self, events: list[Event]) -> None:
         """Add the reader's next events."""
         for self._last_partition, own in groupby(events, attrgetter("partition")):
             self._queues.setdefault(self._last_partition, []).extend(own)
-        self._size, self._needs_more = self._size + _size_of(events), False
+        self._bytes, self._needs_more = self._bytes + _size_of(events), False
 
     def held_for(self, seconds: float) -> list[int]:
         """Return the partitions that another runner has held for so long without a commit."""
@@ -141,9 +141,8 @@ class ParallelBacklog(Backlog):
     async def commit(self, end: str, seen: Mapping[int, Seen], *, is_complete: bool) -> None:
         """Try to commit one batch."""
         if not self.start or origin_of(self.start) != origin_of(end):
-            # Claims need positions in this cluster, which a new or rebuilt checkpoint lacks, and one after a restore.
-            positions, _ = Batch(self.start, list(self), end, seen).split(0)
-            self._stored, self.start = await self._commit(positions), positions.end
+            await self._store_positions(Batch(self.start, list(self), end, seen, NO_PARTITION).split(0)[0])
+            return
         self._drop_committed(end)
         paused = {each for each, hold in self._holds.items() if now_s() < hold.last_s + CLAIM_PAUSE_S}
         batch = None if NO_PARTITION in paused else self._next_batch(end, seen, paused, is_complete=is_complete)
@@ -152,6 +151,16 @@ class ParallelBacklog(Backlog):
             await self._try(batch)
             self._drop_committed(end)
 
+    async def _store_positions(self, batch: Batch) -> None:
+        """Give the checkpoint positions in this cluster, which it lacks at first, after a rebuild and a restore."""
+        try:
+            self._stored, self.start, self.is_busy = await self._commit(batch), batch.end, True
+        except ClaimedError as claimed:
+            if claimed.stored != self.start:
+                raise WentBackError from None
+            self._note_holds(self._queues, {})
+            self.is_busy = False
+
     async def _try(self, batch: Batch) -> None:
         assert batch.claim is not None
         try:
@@ -159,21 +168,24 @@ class ParallelBacklog(Backlog):
         except ClaimedError as claimed:
             if not includes(claimed.stored, self.start):
                 raise WentBackError from None
-            self._stored, positions = claimed.stored, positions_of(claimed.stored)
-            for each in [NO_PARTITION, *self._queues] if claimed.is_whole else [batch.claim]:
-                hold = self._holds.get(each) or _Hold(positions.get(each, 0), now_s(), 0)
-                self._holds[each] = hold._replace(last_s=now_s())
-                self._tried.add(each)
+            self._stored, held = claimed.stored, [NO_PARTITION, *self._queues] if claimed.is_whole else [batch.claim]
+            self._note_holds(held, positions_of(claimed.stored))
         else:
             self._holds.pop(batch.claim, None)
             self._holds.pop(NO_PARTITION, None)
             self._tried.clear()
 
+    def _note_holds(self, partitions: Iterable[int], positions: Mapping[int, int]) -> None:
+        for each in partitions:
+            hold = self._holds.get(each) or _Hold(positions.get(each, -1), now_s(), 0)
+            self._holds[each] = hold._replace(last_s=now_s())
+            self._tried.add(each)
+
     def _drop_committed(self, end: str) -> None:
         self.start, positions = lowest(self._stored, end), positions_of(self._stored)
         for partition, queue in list(self._queues.items()):
             if count := bisect_right(queue, positions[partition], key=attrgetter("position")):
-                self._size -= _size_of(queue[:count])
+                self._bytes -= _size_of(queue[:count])
                 del queue[:count]
             if not queue:
                 del self._queues[partition]
@@ -201,11 +213,12 @@ class ParallelBacklog(Backlog):
 
     def _ready(self, queue: list[Event], *, is_complete: bool) -> int:
         """Return the size of a queue's first batch, or 0 if its end has not arrived. It looks at few events."""
-        count, ends = self._limit, list[int]()
+        limit = self._size.events
+        count, ends = limit, list[int]()
         while not ends and count < len(queue):
-            ends = batch_ends(queue[: count + 1], self._limit, is_complete=False)
+            ends = batch_ends(queue[: count + 1], limit, is_complete=False)
             count *= 2
-        return next(iter(ends or batch_ends(queue, self._limit, is_complete=is_complete)), 0)
+        return next(iter(ends or batch_ends(queue, limit, is_complete=is_complete)), 0)
 
 
 def _size_of(events: Iterable[Event]) -> int:

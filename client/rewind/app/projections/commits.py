@@ -20,7 +20,7 @@ from rewind.app.base.background import Worker
 from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import Runtime, now_s
 from rewind.app.projections.checkpoints.base import Checkpoint, CheckpointLostError, CommitRefusedError, Update
-from rewind.app.projections.checkpoints.batches import Batch, middle
+from rewind.app.projections.checkpoints.batches import Batch, BatchSize, middle
 from rewind.app.projections.checkpoints.drivers import first_line
 from rewind.app.projections.checkpoints.positions import highest, includes, origin_of, positions_of
 from rewind.app.projections.checkpoints.timestamps import with_timestamps, without_timestamps
@@ -65,9 +65,10 @@ class BulkFailedError(Exception):
 class Committer(Worker):
     """The part of a runner that writes to the database."""
 
-    def __init__(self, runtime: Runtime, name: str, checkpoint: Checkpoint) -> None:
+    def __init__(self, runtime: Runtime, name: str, checkpoint: Checkpoint, batch: int) -> None:
         super().__init__(runtime, name)
         self.checkpoint = checkpoint
+        self._batch_size = BatchSize(batch)
         self._shared_poll = SharedPoll(runtime)
         # When each open transaction began. There can be several, because `catch_up` may run beside `run`.
         self._transactions: dict[object, float] = {}
@@ -132,10 +133,11 @@ class Committer(Worker):
     async def _commit_in_any_way(self, batch: Batch, stop: Stop) -> str:
         """Repeat a batch that fails in bulk event by event. Unlike halves, that divides no append if none fails."""
         try:
-            return await self._commit(batch, PacedEvents(batch.events, stop, is_one_by_one=False))
+            return await self._commit(batch, PacedEvents(batch, stop, is_one_by_one=False))
         except BulkFailedError as failure:
+            self._batch_size.stay_small()
             cause = describe(failure.__cause__ or failure)
-        stored = await self._commit(batch, PacedEvents(batch.events, stop, is_one_by_one=True))
+        stored = await self._commit(batch, PacedEvents(batch, stop, is_one_by_one=True))
         if not self._has_warned_of_bulk:
             self._has_warned_of_bulk = True
             text = "apply_many of projection %r has failed for several events, which are repeated one by one: %s"
@@ -146,6 +148,7 @@ class Committer(Worker):
         """Apply a batch in one transaction, or as much of it as there is time for."""
         apply, claim = await self._prepare_batch(events, batch.end), batch.claim
         events.stop.check()
+        began_s = now_s()
         with self._timed():
             async with self.checkpoint.update() if claim is None else self.checkpoint.claim(claim) as update:
                 if is_applied := _can_follow(batch, update.stored):
@@ -153,6 +156,7 @@ class Committer(Worker):
                 joined = self._shared_poll.join()
         if not is_applied:
             raise WentBackError
+        self._batch_size.note(len(events), now_s() - began_s)
         stored = without_timestamps(update.stored)
         if events.stop.is_run:  # `catch_up` may be inside a transaction of its caller, which is not committed yet.
             self._shared_poll.announce(joined, stored)

@@ -11,7 +11,7 @@
 import asyncio
 import math
 import threading
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from os import getpid
@@ -21,7 +21,7 @@ from rewind.app.base.background import Worker
 from rewind.app.base.logs import log
 from rewind.app.base.runtimes import Asyncio, now_s, run_in_own_thread
 from rewind.app.projections.checkpoints.base import StoppedError
-from rewind.app.projections.checkpoints.batches import append_ends
+from rewind.app.projections.checkpoints.batches import Batch, append_ends
 from rewind.app.projections.checkpoints.drivers import disconnect
 from rewind.engine.cancellation import cancel_all
 from rewind.engine.clock import time_limit_s
@@ -29,6 +29,7 @@ from rewind.events import Event
 from rewind_cluster.util.interruptible import InterruptibleFuture
 
 BATCH_S = 1.0  # A commit costs little beside this, and those who wait for the batch or its locks hardly notice.
+CLAIM_S = 0.25  # the same for parallel runners, which divide the work more evenly in short batches
 FINISH_S = 3.0
 STUCK_S = 5.0  # longer than a request to the cluster or a wait for a lock, which end by themselves
 WATCH_S = 0.5  # With `FINISH_S` and `STUCK_S`, a stop takes 8.5 s at most.
@@ -149,13 +150,14 @@ class PacedEvents(list[Event]):
     `is_one_by_one`: they have failed in bulk, and are repeated to find the event that is to blame.
     """
 
-    def __init__(self, events: Iterable[Event], stop: Stop, *, is_one_by_one: bool) -> None:
-        super().__init__(events)
+    def __init__(self, batch: Batch, stop: Stop, *, is_one_by_one: bool) -> None:
+        super().__init__(batch.events)
+        self._limit_s = BATCH_S if batch.claim is None else CLAIM_S
         self.stop, self.is_one_by_one = stop, is_one_by_one
 
     def in_time(self) -> Iterator[Event]:
-        """Yield the events until the first end of an append after `BATCH_S`, and drop the others."""
-        end_s, ends = now_s() + BATCH_S, None
+        """Yield the events until the first end of an append after the batch's time, and drop the others."""
+        end_s, ends = now_s() + self._limit_s, None
         for index, event in enumerate(self):
             if now_s() >= end_s:
                 if index in (ends := ends or append_ends(self)):

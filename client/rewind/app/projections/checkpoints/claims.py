@@ -103,9 +103,10 @@ class ClaimingCheckpoint(SqlCheckpoint):
         if update.stored == before:
             return
         stored = self._checked((await self._row(update.tx, _LOCK_ROW))[:3], own_locks=1)
-        if not includes(stored, before) or _is_overtaken(update, stored):
-            raise ClaimedError(without_timestamps(stored))
-        update.stored = merged_timestamps(highest(stored, update.stored), stored, update.stored)
+        if stored != before:
+            if not (before and includes(stored, before)) or _is_overtaken(update, stored):
+                raise ClaimedError(without_timestamps(stored))
+            update.stored = merged_timestamps(highest(stored, update.stored), stored, update.stored)
         await self._end_batch(update.tx, transaction, update.stored)
 
 

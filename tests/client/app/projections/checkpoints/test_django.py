@@ -1,24 +1,34 @@
 """Read models in Django's ORM, on SQLite and on PostgreSQL."""
 
+import asyncio
 import os
 import signal
 import sqlite3
-from contextlib import closing, contextmanager, suppress
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
+from types import ModuleType
 
 import django
 import psycopg
 import pytest
 from app_examples.domain import CODEC, WAIT_S, Added, append, commands_on, refuse
+from asgiref.sync import sync_to_async
 from django.conf import settings
+from django.core.handlers.asgi import ASGIHandler
 from django.db import IntegrityError, connections, models, transaction
 from django.db.backends.signals import connection_created
-from waiting import until
+from django.http import StreamingHttpResponse
+from django.test import override_settings
+from django.urls import path
+from waiting import until, until_async
 
 import rewind
 from rewind import InvalidArgument
-from rewind.app import Projection, ProjectionFailed, Reactor, Timer, Timers, django_atomic
+from rewind.app import AsyncProjection, Projection, ProjectionFailed, Reactor, Timer, Timers, django_atomic
 
+VENDORS = "postgresql", "pool of one"
 BOTH = pytest.mark.parametrize("vendor", ["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
 
 
@@ -72,7 +82,19 @@ def make(store, lines):
     def create(_, value, __):
         lines.create(n=value.n)
 
-    return lambda apply=create, **options: Projection(store, "lines", CODEC, django_atomic(), apply, **options)
+    def make(apply=create, begin=None, name="lines", **options):
+        return Projection(store, name, CODEC, begin or django_atomic(), apply, **options)
+
+    return make
+
+
+@contextmanager
+def wrapped():
+    with django_atomic()() as tx:
+        yield tx
+
+
+BEGINS = pytest.mark.parametrize("begin", [None, wrapped], ids=["plain", "wrapped"])
 
 
 def numbers(lines):
@@ -103,7 +125,8 @@ def test_rivals_apply_each_event_once_and_close_their_connections(store, lines, 
 
 @BOTH
 @pytest.mark.parametrize("mistake", ["caught", "deferred", "closed"])
-def test_an_event_whose_changes_django_would_drop_fails(store, lines, make, mistake):
+@BEGINS
+def test_an_event_whose_changes_django_would_drop_fails(store, lines, make, mistake, begin):
     def apply(tx, value, _):
         made = mistake if value.n == 3 else None
         with suppress(IntegrityError):
@@ -114,7 +137,7 @@ def test_an_event_whose_changes_django_would_drop_fails(store, lines, make, mist
     append(store, "s", 1, 2, 3, 4)
 
     with pytest.raises(ProjectionFailed, match="event 3 of"):
-        make(apply).catch_up()
+        make(apply, begin).catch_up()
     assert numbers(lines) == [1, 2]
 
 
@@ -132,8 +155,9 @@ def test_an_error_that_is_caught_around_a_savepoint_is_no_failure(store, lines, 
 
 
 @BOTH
-def test_it_works_inside_the_transaction_of_a_test_case(store, lines, make):
-    token, view = append(store, "s", 1).token, make()
+@BEGINS
+def test_it_works_inside_the_transaction_of_a_test_case(store, lines, make, begin):
+    token, view = append(store, "s", 1).token, make(begin=begin)
 
     for _ in range(2):
         with transaction.atomic():
@@ -303,3 +327,181 @@ def test_after_commit_waits_for_the_callers_transaction(store, lines, make):
             transaction.set_rollback(not is_kept)
 
     assert (len(calls), numbers(lines)) == (1, [1])
+
+
+@BOTH
+def test_a_begin_that_wraps_it_may_yield_a_buffer_and_write_that_at_its_end(store, lines, make):
+    @contextmanager
+    def buffered():
+        with django_atomic()():
+            yield (rows := [])
+            lines.bulk_create(rows)
+
+    def view():
+        return make(lambda rows, value, _: rows.append(lines.model(n=value.n)), buffered)
+
+    view().rebuild(lambda _: lines.all().delete())
+    with view():
+        view().wait_for(append(store, "s", 1, 2).token, timeout=WAIT_S)
+    append(store, "s", 3, 1, 4)
+
+    with pytest.raises(ProjectionFailed, match="event 4 of"):
+        view().catch_up()
+    assert numbers(lines) == [1, 2, 3]
+
+
+def test_a_begin_that_hides_its_database_is_refused(make):
+    @contextmanager
+    def unnamed():
+        with transaction.atomic():
+            yield connections["default"]
+
+    @contextmanager
+    def foreign():
+        with django_atomic()(), closing(sqlite3.connect(":memory:")) as other:
+            yield other
+
+    for begin, text in (unnamed, "give django_atomic"), (foreign, "no other connection"):
+        with pytest.raises(InvalidArgument, match=text):
+            make(begin=begin).catch_up()
+
+
+@BOTH
+def test_bulk_create_gets_a_series_and_its_failure_is_blamed_on_one_event(store, lines, make):
+    def create_many(_, items):
+        sizes.append(len(lines.bulk_create(lines.model(n=value.n) for value, _ in items)))
+
+    sizes, view = [], make(refuse, apply_many=create_many)
+    append(store, "s", 1, 2, 3)
+    view.catch_up()
+    append(store, "s", 4, 2, 5)
+
+    with pytest.raises(ProjectionFailed, match="event 5 of"):
+        view.catch_up()
+    assert (sizes[0], numbers(lines)) == (3, [1, 2, 3, 4])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("vendor", VENDORS)
+@BEGINS
+def test_parallel_runners_work_at_the_same_time(store, lines, make, begin):
+    barrier, streams = threading.Barrier(2, timeout=WAIT_S), {store.partition_of(f"s{n}"): f"s{n}" for n in range(20)}
+
+    def meet(_, value, __):
+        barrier.wait()
+        lines.create(n=value.n)
+
+    connections["default"].close()
+    one, other = (make(meet, begin, ordered=False, parallel=True) for _ in range(2))
+    with one, other:
+        for token in [append(store, stream, n).token for n, stream in streams.items()]:
+            one.wait_for(token, timeout=WAIT_S)
+
+    assert numbers(lines) == [1, 2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("vendor", ["pool of one"])
+@BEGINS
+def test_running_projections_and_waiting_views_leave_each_other_their_connections(store, lines, make, begin):
+    def request():
+        with closing(connections["default"]):
+            lines.count()  # The view now holds the pool's own connection.
+            token = append(store, "s", 1).token
+            for name in names:
+                make(begin=begin, name=name).wait_for(token, timeout=WAIT_S)
+
+    pool, names = connections["default"].pool, "abc"
+    connections["default"].close()
+    with ExitStack() as running, ThreadPoolExecutor(1) as threads:
+        for name in names:
+            view = running.enter_context(make(lambda *_: None, begin, name))
+            until(lambda: view._runner._shared_poll.runner_at is not None)  # noqa: B023
+        threads.submit(request).result()
+        assert pool.max_size == 4
+
+    assert pool.max_size == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("vendor", ["pool of one"])
+def test_a_projection_ends_quietly_after_its_pool_was_closed(store, make, caplog):
+    connections["default"].close()
+
+    with make() as view:
+        view.wait_for(append(store, "s", 1).token, timeout=WAIT_S)
+        connections["default"].close_pool()
+
+    assert (view.error, caplog.messages) == (None, [])
+
+
+@pytest.mark.parametrize("vendor", ["sqlite", *(pytest.param(each, marks=pytest.mark.slow) for each in VENDORS)])
+@BEGINS
+def test_a_live_page_under_asgi_gets_changes_and_ends_when_the_browser_leaves(store, url, lines, make, begin):
+    async def browse():
+        async def live(_):
+            async def updates():
+                async for _ in view.changes(timeout=WAIT_S):
+                    yield f"{await lines.acount()}"
+
+            await lines.acount()  # With a pool of one, the request now holds the only connection for views.
+            await view.wait_for(first.token, timeout=WAIT_S)
+            lags.append(await view.lag(timeout=WAIT_S))
+            return StreamingHttpResponse(updates())
+
+        async def send(message):
+            bodies.extend(filter(None, [message.get("body")]))
+
+        urls.urlpatterns, incoming = [path("live", live)], asyncio.Queue()
+        incoming.put_nowait({"type": "http.request"})
+        async with rewind.connect_async(url) as own:
+            view = AsyncProjection(own, "lines", CODEC, begin or django_atomic(), refuse)
+            scope = {"type": "http", "method": "GET", "path": "/live", "headers": []}
+            request = asyncio.create_task(ASGIHandler()(scope, incoming.get, send))
+            await until_async(lambda: bodies)
+            append(store, "s", 2)
+            await until_async(lambda: len(bodies) == 2)
+            incoming.put_nowait({"type": "http.disconnect"})
+            await request
+            await until_async(lambda: not own._engine.core.subscriptions.active)
+
+    urls, bodies, lags, first = ModuleType("urls"), [], [], append(store, "s", 1)
+    connections["default"].close()
+
+    with override_settings(ROOT_URLCONF=urls), make():
+        asyncio.run(browse())
+
+    assert (bodies, lags) == ([b"1", b"2"], [timedelta(0)])
+
+
+@pytest.mark.asyncio
+@BEGINS
+async def test_asyncio_cannot_run_it(url, make, begin):  # noqa: ARG001
+    async with rewind.connect_async(url) as own:
+        for call in "catch_up", "run", "__aenter__", "rebuild":
+            view = AsyncProjection(own, "lines", CODEC, begin or django_atomic(), refuse)
+            with pytest.raises(InvalidArgument, match="use Projection"):
+                await getattr(view, call)(*[refuse] * (call == "rebuild"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("vendor", ["postgresql"])
+@pytest.mark.usefixtures("lines")
+def test_asyncio_calls_end_and_free_the_thread_of_the_request_although_the_database_hangs(url):
+    async def main():
+        async with rewind.connect_async(url) as own:
+            with pytest.raises(rewind.DeadlineExceeded):
+                await AsyncProjection(own, "lines", CODEC, django_atomic(), refuse).lag(timeout=0.1)
+        return await sync_to_async(answers.is_set)()
+
+    def hang(**_):
+        answers.wait(WAIT_S)
+        answers.set()
+
+    answers = threading.Event()
+    connection_created.connect(hang)
+    try:
+        assert not asyncio.run(main())
+    finally:
+        answers.set()
+        connection_created.disconnect(hang)

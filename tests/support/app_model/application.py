@@ -1,17 +1,25 @@
 """The application in one context: its commands and workers, written as a user would, on the public interface."""
 
 import json
+from concurrent.futures import wait
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
+from importlib import import_module
 from typing import NamedTuple
+from uuid import uuid4
 
 import rewind
 from app_model import domain
 from app_model.domain import BILLS, FIELDS, KEEP, OWNERS, SALES, SOURCE_PREFIX, TIMER_KINDS, Value
 from rewind import app
 from rewind.app import Erased, Timer, Tombstone
+from rewind_cluster.util.interruptible import start_in_thread
 
 ROWS = "CREATE TABLE IF NOT EXISTS rows (tenant, stream, version, value)"
+POSTGRESQL_ROWS = "CREATE TABLE {}.rows (rowid serial, tenant text, stream text, version int, value text)"
+INSERT = "INSERT INTO rows (tenant, stream, version, value) VALUES (?, ?, ?, ?)"
+OVERLAP_S = 0.05  # A parallel runner can commit in this time.
 
 
 class HandlerFailedError(Exception):
@@ -35,7 +43,9 @@ class Application:
 
     def __init__(self, run, context):
         self.run, self.context, self._classes = run, context, run.classes
-        self.database = app.sqlite(run.folder / "rows.db", ROWS)
+        url = run.options.postgresql
+        self.database = _new_schema(url) if url else app.sqlite(run.folder / "rows.db", ROWS)
+        self._rivals = []  # the running `catch_up` of a second parallel runner
         self.effect_keys = set()  # each with the stream, the position and the customer of its sale
         self.mishaps = []  # Each call of a handler takes the last one, and calls it unless it is None.
 
@@ -51,8 +61,13 @@ class Application:
         _, store, commands, _ = self.main
         reader, after = run.codecs.reader, rewind.NOW if options.begins_late else None
         perform = self._perform_async if options.has_asyncio else self._perform
-        settings = {"batch": random.choice([2, 1000, 1000]), "ordered": random.choice([False, True])}
-        self.view = kind("Projection")(store, self.context, reader, self.database, self._show, **settings)
+        settings = {"batch": random.choice([2, None, None]), "ordered": random.choice([False, True])}
+        settings["apply_many"] = random.choice([None, None, self._show_many, self._show_unless_repeated])
+        if options.postgresql:
+            settings |= {"ordered": False, "parallel": True}
+            rival = app.Projection(self.other.store, self.context, reader, self.database, self._show, **settings)
+            settings = settings | self._beside(rival, settings["apply_many"])
+        self.view = kind("Projection")(store, self.context, reader, self.database, **{"apply": self._show} | settings)
         self.timers = kind("Timers")(commands, self._timer_handlers(), run.folder / "timers.db", prefix="")
         effects = kind("Effects")(store, "bill", reader, perform, prefix=SOURCE_PREFIX, after=after)
         reactor = kind("Reactor")(commands, "ship", reader, self._react, prefix=SOURCE_PREFIX, after=after)
@@ -115,38 +130,79 @@ class Application:
             await command
         self._meet_mishap()
 
+    def _beside(self, rival, apply_many):
+        """Return the functions of a runner that lets a second one catch up during its batches."""
+
+        def call(handler, *arguments):
+            if not self._rivals:
+                self._rivals.append(running := start_in_thread(rival.catch_up))
+                wait([running], OVERLAP_S)
+            handler(*arguments)
+
+        def join(_):
+            with suppress(IndexError):
+                self._rivals.pop().result()
+
+        bulk = apply_many and partial(call, apply_many)
+        return {"apply": partial(call, self._show), "apply_many": bulk, "after_commit": join}
+
+    def _sql(self, statement):
+        return statement.replace("?", "%s") if self.run.options.postgresql else statement
+
+    def _row(self, shown, event):
+        return self.context, event.stream, event.version, json.dumps(self._classes.value_of(shown))
+
     def _show(self, tx, shown, event):
         if isinstance(shown, Tombstone):
             self._apply_tombstone(tx, shown, event.stream)
         elif not isinstance(shown, Erased):
-            row = self.context, event.stream, event.version, json.dumps(self._classes.value_of(shown))
-            tx.execute("INSERT INTO rows VALUES (?, ?, ?, ?)", row)
+            tx.execute(self._sql(INSERT), self._row(shown, event))
+
+    def _show_many(self, tx, items):
+        tx.cursor().executemany(self._sql(INSERT), [self._row(*each) for each in items])
+
+    def _show_unless_repeated(self, tx, items):
+        """Fail as an upsert does that meets a stream's row twice, so that the events are repeated one by one."""
+        self._show_many(tx, items)
+        events = {event for _, event in items}
+        if len({event.stream for event in events}) < len(events):
+            raise HandlerFailedError
 
     def _apply_tombstone(self, tx, tombstone, stream):
         query = "SELECT rowid, version, value FROM rows WHERE (tenant, stream) = (?, ?)"
-        for row, version, text in tx.execute(query, (self.context, stream)).fetchall():
+        for row, version, text in tx.execute(self._sql(query), (self.context, stream)).fetchall():
             if tombstone.covers(version) and not tombstone.fields:
-                tx.execute("DELETE FROM rows WHERE rowid = ?", (row,))
+                tx.execute(self._sql("DELETE FROM rows WHERE rowid = ?"), (row,))
                 continue
             value = Value(*json.loads(text))
             names = [each for each in FIELDS[value.kind] if each in OWNERS]
             gone = {each: None for each in names if tombstone.covers(version, self._classes.path(value.kind, each))}
-            tx.execute("UPDATE rows SET value = ? WHERE rowid = ?", (json.dumps(value._replace(**gone)), row))
+            tx.execute(
+                self._sql("UPDATE rows SET value = ? WHERE rowid = ?"), (json.dumps(value._replace(**gone)), row)
+            )
 
     def rows(self):
         """Return the read model's values by stream."""
         found = {}
         with self.database() as tx:
             query = "SELECT stream, value FROM rows WHERE tenant = ? ORDER BY version, rowid"
-            for stream, text in tx.execute(query, (self.context,)):
+            for stream, text in tx.execute(self._sql(query), (self.context,)):
                 found.setdefault(stream, []).append(Value(*json.loads(text)))
         return found
 
     def rebuild(self):
         def clear(tx):
-            tx.execute("DELETE FROM rows WHERE tenant = ?", (self.context,))
+            tx.execute(self._sql("DELETE FROM rows WHERE tenant = ?"), (self.context,))
 
         self.main.call(self.view.rebuild, clear, skip_expired=True)
+
+
+def _new_schema(url):
+    """Return a `begin` for a new schema with the table."""
+    connect, schema = import_module("psycopg").connect, f"s{uuid4().hex}"  # Only these runs need the driver.
+    with connect(url) as tx:
+        tx.execute(f"CREATE SCHEMA {schema}; {POSTGRESQL_ROWS.format(schema)}")
+    return partial(connect, url, options=f"-c search_path={schema}")
 
 
 def _timer(change):

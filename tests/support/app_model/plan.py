@@ -45,6 +45,11 @@ class Options:
     runs_workers: bool = one_in(4)  # `Workers` runs beside `settle`.
     shares_target: bool = one_in(3)
     copies_without_owner: bool = one_in(4)  # This has no effect on a shared target.
+    postgresql: str = ""  # It is never drawn. With a server's URL, the read model is there, and has parallel runners.
+
+    def __post_init__(self):
+        if self.postgresql:  # Parallel runners need several partitions, also while a failure is shrunk.
+            vars(self).update(partitions=3, is_ordered=False)
 
 
 class Step(NamedTuple):
@@ -60,8 +65,9 @@ class Plan(NamedTuple):
     steps: tuple[Step, ...]
 
 
-def draw_plan(seed):
+def draw_plan(seed, postgresql=""):
     random = Random(seed)
-    options = Options(**{each.name: random.choice(each.metadata["choices"]) for each in fields(Options)})
+    drawn = {each.name: random.choice(each.metadata["choices"]) for each in fields(Options) if each.metadata}
+    options = Options(**drawn, postgresql=postgresql)
     names = random.choices(list(WEIGHTS), WEIGHTS.values(), k=STEP_COUNT)
     return Plan(seed, options, tuple(Step(name, random.getrandbits(32)) for name in names))

@@ -1,6 +1,9 @@
 """Bugs that the model test must find without being aimed at them. Most were faults of earlier releases."""
 
+from contextlib import nullcontext
+
 from planted.plant import Change, Returns, changed
+from postgresql import postgresql_server
 
 from app_model.plan import draw_plan
 from app_model.search import failure_of
@@ -15,6 +18,8 @@ from rewind.app.commands.query_commands import QueryCommand
 from rewind.app.commands.repeated_decisions import Decider
 from rewind.app.commands.shared_appends import Share, SharedAppend
 from rewind.app.commands.stream_commands import Command
+from rewind.app.projections.checkpoints.claims import ClaimingCheckpoint
+from rewind.app.projections.handlers import _Calls
 from rewind.app.reactors.reactor_worker import GroupWorker
 from rewind.app.timers.timer_index import TimerIndex
 from rewind.app.timers.timer_renewal import Renewal
@@ -143,14 +148,30 @@ BUGS = {
         + return NeededIds()
         """,
     ),
+    "a bulk handler gets a series again after a deletion": Change(
+        _Calls.in_bulk,
+        """
+          if type(value) is Tombstone or type(value) is Erased:
+        -     series = await self._flush(apply_many, series)
+        +     await self._flush(apply_many, series)
+        """,
+    ),
+    "a parallel runner overwrites the others' positions": Change(
+        ClaimingCheckpoint._save,
+        """
+        - if stored != before:
+        + if False:
+        """,
+    ),
 }
 
 
 def find(name, seeds):
     """Plant a bug, and return the first failure of a seed that is clean without it, or None."""
-    for each in map(draw_plan, seeds):
-        with changed(BUGS[name]):
-            failure = failure_of(each)
-        if failure and not failure_of(each):
-            return failure
+    with postgresql_server() if "parallel" in name else nullcontext() as server:
+        for each in (draw_plan(seed, server.url if server else "") for seed in seeds):
+            with changed(BUGS[name]):
+                failure = failure_of(each)
+            if failure and not failure_of(each):
+                return failure
     return None

@@ -1,12 +1,14 @@
 """`apply_many` gets each series of ordinary events, and a failure in a series is still blamed on its event."""
 
 from contextlib import contextmanager
+from dataclasses import make_dataclass
 from functools import partial
 
 import psycopg
 import pytest
 import sqlalchemy
 from app_examples.domain import CODEC, LOG, Added, append, logged, record, refuse, stored
+from manual import block
 from sqlalchemy import orm
 
 import rewind
@@ -121,6 +123,18 @@ def test_a_failure_in_memory_names_its_series(store, make):
 
     with pytest.raises(ProjectionFailed, match=r"event 1 of stream 's', or at a later one .* up to event 3"):
         make(refuse, begin=Memory(list)).catch_up()
+
+
+def test_the_function_of_the_manual_writes_its_rows(store, make, tmp_path):
+    paid, payments = make_dataclass("Paid", [("cents", int)]), "CREATE TABLE payments (stream, cents)"
+    codec, database, page = Codec(paid | Added), sqlite(tmp_path / "sales.db", payments), {"Paid": paid}
+    exec(block("projections-bulk"), page)  # noqa: S102 - our own
+    store.append("s", [codec.encode(each) for each in (paid(1), Added(2), paid(3))])
+
+    make(page["show_many"], begin=database, codec=codec).catch_up()
+
+    with database() as tx:
+        assert tx.execute("SELECT * FROM payments").fetchall() == [("s", 1), ("s", 3)]
 
 
 def test_a_function_that_would_not_run_is_refused(make):

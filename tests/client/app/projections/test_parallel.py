@@ -12,6 +12,9 @@ import psycopg
 import pytest
 import sqlalchemy
 from app_examples.domain import CODEC, WAIT_S, Added, append, refuse, stored
+from app_model.plan import draw_plan
+from app_model.search import failure_of
+from long_runs import scaled
 from postgresql import postgresql_server
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
@@ -361,3 +364,11 @@ def test_a_runner_ends_when_its_checkpoint_vanishes(store, begin, make, loss):
 
     with pytest.raises(InvalidArgument, match="was dropped"):
         view.__exit__(None)
+
+
+@slow
+@pytest.mark.parametrize("seed", range(1, 1 + scaled(2)))
+def test_two_runners_agree_with_the_model(server, seed):
+    failure = failure_of(draw_plan(seed, server))
+
+    assert not failure, failure.text

@@ -5,8 +5,10 @@ import os
 import subprocess
 import sys
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 
+import psycopg
 import pytest
 from app_examples.domain import CODEC, WAIT_S, append, commands_on, ring
 from postgresql import postgresql_server
@@ -146,6 +148,32 @@ def test_it_goes_on_after_a_standbys_promotion(make_cluster, application, tmp_pa
     assert application.project(new.serve(), "catch_up")[0] == [*range(8)]  # It commits without an event.
     assert application.goes_on(new, "run")
     assert application.goes_on(new)
+
+
+@pytest.mark.parametrize("split", [[], ["--split", "4"]])
+def test_parallel_runners_go_on_after_a_restore(make_cluster, application, tmp_path, split):
+    def insert(tx, value, _):
+        tx.execute("INSERT INTO numbers VALUES (%s)", [value.n])
+
+    def numbers_in(cluster):
+        with rewind.connect(cluster.url, timeout=WAIT_S) as store:
+            view = partial(Projection, store, "p", CODEC, begin, insert, ordered=False, parallel=True, batch=2)
+            with view() as one, view():
+                application.write(cluster)
+                until(lambda: not one.lag())
+        with begin() as tx:
+            return sorted(n for (n,) in tx.execute("SELECT n FROM numbers"))
+
+    old, new = make_cluster(1, partitions=2).serve(), make_cluster(1, partitions=None, name="new")
+    with (begin := partial(psycopg.connect, application.postgresql))() as tx:
+        tx.execute("CREATE TABLE numbers (n int)")
+    assert numbers_in(old) == [*range(8)]
+    application.write(old)
+    (backups := tmp_path / "backups").mkdir()
+    assert command("--servers", old.servers, "--timeout", WAIT_S, "backup", "run", backups).code == 0
+    subprocess.run([*PROGRAM, "restore", backups, *split, *new._flags(new.nodes[0])], check=True)
+
+    assert numbers_in(new.serve()) == [*range(24)]
 
 
 def test_it_takes_turns_with_a_runner_of_the_last_release(make_cluster, application, tmp_path):

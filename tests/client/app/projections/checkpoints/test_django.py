@@ -17,7 +17,7 @@ from app_examples.domain import CODEC, WAIT_S, Added, append, commands_on, refus
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.handlers.asgi import ASGIHandler
-from django.db import IntegrityError, connections, models, transaction
+from django.db import IntegrityError, OperationalError, connections, models, transaction
 from django.db.backends.signals import connection_created
 from django.http import StreamingHttpResponse
 from django.test import override_settings
@@ -252,6 +252,15 @@ def opened(lines):  # noqa: ARG001
     connection_created.connect(collect)
     yield found
     connection_created.disconnect(collect)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("vendor", ["postgresql"])
+def test_a_transaction_that_loses_its_connection_raises_without_waiting_for_another(opened):
+    with pytest.raises(OperationalError), django_atomic()() as tx:
+        tx.cursor().execute("SELECT pg_terminate_backend(pg_backend_pid())")
+
+    assert opened == []
 
 
 def test_no_thread_of_ours_leaves_a_connection_behind(store, lines, opened, tmp_path):

@@ -66,7 +66,7 @@ def test_no_order_is_read_before_its_customer(make_cluster, tmp_path, ahead_s):
         asyncio.run(place_orders(cluster.url))
         live = [event.stream for event in islice(subscription, 2 * ORDERS)]
         read = [event.stream for event in store.read_all(ordered=True)]
-        unordered = [event.stream for event in store.read_all()]
+        unordered = [event.stream for event in store.read_all(ordered=False)]
     exported = [json.loads(line)["stream"] for line in command("--servers", cluster.servers, "export").out.splitlines()]
 
     assert orders_before_their_customers(read) == 0

@@ -5,13 +5,14 @@ from random import Random
 from unittest.mock import patch
 
 import pytest
+from node_storage.engines import wait_until_unmapped
 
 from rewind_cluster.entry import NO_DIGEST, RECORDS, Entry
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base.layout import U64, log_table
 from rewind_node.storage.engine import file_pages
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
-from rewind_node.storage.engine.lmdb_reader import DATA_FILE, wait_until_closed
+from rewind_node.storage.engine.lmdb_reader import DATA_FILE
 from rewind_node.storage.log.store import Store
 
 SIZES = (0, 30, 300, 300, 1500, 1500, 4080)
@@ -162,7 +163,7 @@ def test_a_map_lasts_as_long_as_its_reader(engine, tmp_path):
     trees, root = pages.tree("t")
 
     pages.open(tmp_path / DATA_FILE, pages.page_bytes)
-    wait_until_closed()
+    wait_until_unmapped()
 
     assert trees.values(root, key, 1) == [value]
 

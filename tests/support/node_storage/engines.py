@@ -1,11 +1,13 @@
 """Engines under test, each with a way to lose its process, and stores on top of them."""
 
 import shutil
+import threading
 from pathlib import Path
 from typing import Protocol
 
 from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_node.storage.base.tables import Tables
+from rewind_node.storage.engine.file_pages import UNMAPPING_THREAD
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 
@@ -84,3 +86,10 @@ class Log:
             context=context,
         )
         return self.last
+
+
+def wait_until_unmapped() -> None:
+    """Wait until the native module's replaced maps are gone."""
+    for thread in threading.enumerate():
+        if thread.name == UNMAPPING_THREAD:
+            thread.join()

@@ -102,7 +102,9 @@ def _contents_of_node(path: Path) -> Iterator[tuple[Path, Content]]:
 def _contents_below(path: Path) -> Iterator[tuple[Path, Content]]:
     with suppress(FileNotFoundError):  # A running node has finished a defragmentation.
         if is_regular_file(path):
-            yield from ((path, content) for content in contents(path))
+            read_inode = None
+            while read_inode != (read_inode := path.stat().st_ino):  # A replaced file is cut short while it is read.
+                yield from ((path, content) for content in contents(path))
         elif is_directory(path) and path.name != "lost+found":  # `shard-0` may be a mount point.
             for each in sorted(path.iterdir()):
                 yield from _contents_below(each)

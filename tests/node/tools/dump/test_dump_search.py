@@ -130,3 +130,18 @@ def test_parts_of_a_text_in_further_pieces_of_two_partitions_are_no_match(direct
     store.engine.commit_without_journal()
 
     assert (count_matches(directory.path), count_matches(directory.path, ADDRESS[:12] + b"@example.org")) == (0, 1)
+
+
+def test_a_text_is_found_in_the_new_file_if_the_old_one_is_cut_short_during_the_search(directory, monkeypatch):
+    file, contents = directory.path / "shard-0/data.mdb", search.contents
+    (new := directory.path / "new").write_bytes(WORD.encode())
+
+    def replace_while_reading(path):
+        if path == file and new.exists():
+            new.rename(file)
+            return []
+        return contents(path)
+
+    monkeypatch.setattr(search, "contents", replace_while_reading)
+
+    assert count_matches(directory.path, WORD.encode()) == 1

@@ -16,7 +16,7 @@ import pytest
 from long_runs import scaled
 
 from rewind_cluster.fast import NATIVE, PAIRS
-from rewind_node.storage.engine.journal import SECTOR_BYTES, TAGS, Journal
+from rewind_node.storage.engine.journal import SECTOR_BYTES, SECTOR_MARKERS, Journal
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.tools.dump.offline_reader import open_offline
 
@@ -203,10 +203,10 @@ def test_a_power_cut_at_any_point_leaves_what_was_committed(
         begin(journal)
 
     monkeypatch.setattr(Journal, "begin", check_and_begin)
-    monkeypatch.setattr("rewind_node.storage.engine.journal.TAGGED_GENERATIONS", 2 + seed % 3)  # 127 rarely run out
-    if NATIVE is not None:  # Its function has been given all 127 tags.
+    monkeypatch.setattr("rewind_node.storage.engine.journal.MARKED_GENERATIONS", 2 + seed % 3)  # 127 rarely run out
+    if NATIVE is not None:  # Its function has been given all 127 pairs of sector markers.
         pair = PAIRS["pack_record"]
-        given = tuple(TAGS[: 2 + seed % 3] if each is TAGS else each for each in pair.given)
+        given = tuple(SECTOR_MARKERS[: 2 + seed % 3] if each is SECTOR_MARKERS else each for each in pair.given)
         monkeypatch.setattr(
             "rewind_node.storage.engine.journal.pack_record", pair._replace(given=given).replacement(NATIVE)
         )

@@ -45,14 +45,14 @@ def build_entry(reference, kind, Entry, term, index, timestamp, previous, body, 
     return Entry(kind, context, term, index, position, count, timestamp, previous, digest, data, index, 0)
 
 
-def pack_record(reference, tuple tags, checksum_of, uint64_t generation, uint32_t number, bytes payload):
+def pack_record(reference, tuple markers, checksum_of, uint64_t generation, uint32_t number, bytes payload):
     cdef Py_ssize_t sectors = (JOURNAL_HEAD_BYTES + len(payload) + SECTOR_BYTES - 2) // (SECTOR_BYTES - 1), sector
     cdef Py_ssize_t start = JOURNAL_HEAD_BYTES + sectors
-    cdef uint8_t first_tag, tag
+    cdef uint8_t first_marker, marker
     if start > SECTOR_BYTES:
         return reference(generation, number, payload)
     cdef bytearray record = bytearray(sectors * SECTOR_BYTES)
-    first_tag, tag = tags[generation % <uint64_t>len(tags)]
+    first_marker, marker = markers[generation % <uint64_t>len(markers)]
     put_fixed(record, JOURNAL_GENERATION_AT, 8, generation)
     put_fixed(record, JOURNAL_NUMBER_AT, 4, number)
     put_fixed(record, JOURNAL_LENGTH_AT, 4, len(payload))
@@ -61,6 +61,6 @@ def pack_record(reference, tuple tags, checksum_of, uint64_t generation, uint32_
     record[start : start + len(payload)] = payload
     for sector in range(1, sectors):
         record[JOURNAL_HEAD_BYTES + sector] = record[sector * SECTOR_BYTES]
-        record[sector * SECTOR_BYTES] = tag
-    record[0] = first_tag
+        record[sector * SECTOR_BYTES] = marker
+    record[0] = first_marker
     return record

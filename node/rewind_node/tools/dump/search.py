@@ -20,7 +20,7 @@ from rewind_cluster.util.files import is_directory, is_regular_file
 from rewind_node.storage.base.compression import FRAME_STARTS, PLAIN_BYTES_MAX, open_frame
 from rewind_node.storage.base.errors import StorageFailedError
 from rewind_node.storage.data_directory import SHARD
-from rewind_node.storage.engine.journal import JOURNAL_BYTES, JOURNAL_FILE, without_tags
+from rewind_node.storage.engine.journal import JOURNAL_BYTES, JOURNAL_FILE, without_markers
 from rewind_node.storage.engine.lmdb_reader import DATA_FILE
 from rewind_node.tools.dump.cut_texts import CutTexts, Place, plain_values
 
@@ -44,7 +44,7 @@ def contents(file: Path) -> Iterator[Content]:
     with file.open("rb") as opened:
         offset = 0
         while chunk := opened.read(CHUNK_BYTES + OVERLAP_BYTES):
-            chunk = without_tags(chunk) if file.name == JOURNAL_FILE else chunk
+            chunk = without_markers(chunk) if file.name == JOURNAL_FILE else chunk
             yield Content(offset, chunk, min(len(chunk), CHUNK_BYTES), is_compressed=False)
             for start in (found.start() for found in _FRAME_START.finditer(chunk)):
                 if start < CHUNK_BYTES and (plain := open_frame(memoryview(chunk)[start : start + OVERLAP_BYTES])):

@@ -11,11 +11,11 @@ import pytest
 from rewind_node.storage.base.errors import StorageFailedError, StorageFullError
 from rewind_node.storage.engine.journal import (
     HEAD_BYTES,
+    MARKED_GENERATIONS,
     NO_JOURNAL,
     PAYLOAD_BYTES_MAX,
     READ_AHEAD_BYTES,
     SECTOR_BYTES,
-    TAGGED_GENERATIONS,
     Journal,
     JournalState,
     pack_record,
@@ -161,7 +161,7 @@ def test_what_older_generations_have_left_counts_for_nothing(tmp_path: Path) -> 
     assert reading(tmp_path, packed(b"new") + left[SECTOR_BYTES:]) == [b"new"]
 
 
-@pytest.mark.parametrize("generation", [GENERATION + 1, GENERATION - TAGGED_GENERATIONS - 1, 3 * GENERATION, 1])
+@pytest.mark.parametrize("generation", [GENERATION + 1, GENERATION - MARKED_GENERATIONS - 1, 3 * GENERATION, 1])
 def test_a_journal_that_goes_on_from_other_data_is_refused(tmp_path: Path, generation: int) -> None:
     """LMDB's file is an older copy, or the journal is."""
     with pytest.raises(StorageFailedError, match="keep the directory"):
@@ -196,7 +196,7 @@ def test_generations_go_on_beyond_the_marks_there_are(tmp_path: Path) -> None:
     journal = begun(tmp_path)
     cleared = 0
 
-    for number in range(2 * TAGGED_GENERATIONS + 20):
+    for number in range(2 * MARKED_GENERATIONS + 20):
         journal.begin()
         cleared += not journal.in_use
         payloads = [b"%d" % number] * (12 if number % 50 == 0 else 1) if journal.in_use else []

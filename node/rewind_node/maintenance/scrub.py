@@ -86,9 +86,9 @@ class Scrub:
                 progress = progress._replace(partition=replica.partition, entry=1, last_entry=replica.applied)
             # The pages of other logs would be evicted before their turn, and displace what readers need meanwhile.
             self._current = replica, LogCheck(state.store, replica.partition, progress.entry, fetches_neighbours=False)
-        check = self._current[1]
+        check, pages = self._current[1], state.store.engine.cache.pages
         try:
-            is_finished = check.walk(min(progress.last_entry, replica.applied), SLICE_BYTES)
+            is_finished = pages.scan(check.walk, min(progress.last_entry, replica.applied), SLICE_BYTES)
         except DamagedError as error:
             replica.quarantine(str(error))
             is_finished = True  # The repair verifies the whole log.

@@ -1,4 +1,4 @@
-"""LMDB's memory map, released in slices before a larger one replaces it.
+"""A database's memory map, released in slices: before a larger one replaces it, and in a sweep of `file_pages`.
 
 LMDB unmaps the old map in the calling thread, which takes 20 to 60 ms for each GB that was read through it. For a large
 store that would cost an election. Most of that time goes into the page tables, which `madvise` can empty beforehand.

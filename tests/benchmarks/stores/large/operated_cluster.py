@@ -62,6 +62,8 @@ class Cost:
     node_cpu_s: float
     program_cpu_s: float  # of the commands that it has run, and of this process
     turn_cpu_ms: float
+    turn_system_ms: float
+    scanned_pages: int
     turn_ms: float
     median_append_ms: float  # of the steady writer
     append_ms: float  # its longest
@@ -145,11 +147,14 @@ class OperatedCluster(LocalCluster):
         time.sleep(2 * probed_node.INTERVAL_S)
         self._check_writer()
         samples = [each for node in self.nodes for each in self.samples(node)[firsts.get(node.name, 0) :]]
+        longest, scanned = max(samples, key=lambda each: each.turn_cpu_ms), [each.scanned_pages for each in samples]
         self.costs[name] = Cost(
             seconds=seconds,
             node_cpu_s=node_cpu_s,
             program_cpu_s=program_cpu_s,
-            turn_cpu_ms=max(each.turn_cpu_ms for each in samples),
+            turn_cpu_ms=longest.turn_cpu_ms,
+            turn_system_ms=longest.turn_system_ms,
+            scanned_pages=max(scanned) - min(scanned),
             turn_ms=max(each.turn_ms for each in samples),
             median_append_ms=1000 * median(latencies_s),
             append_ms=1000 * max(latencies_s),

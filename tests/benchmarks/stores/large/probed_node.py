@@ -4,6 +4,7 @@ The probe adds a `Sample` to the file `DATA-DIR.probe` four times a second, as a
 `DATA-DIR.scrub` exists, the scrub runs between all turns, so that it takes minutes and not hours.
 """
 
+import resource
 import sys
 import time
 from pathlib import Path
@@ -27,6 +28,8 @@ class Sample(msgspec.Struct):
     time_s: float = 0
     elections: int = 0  # those that it has begun after a pre-vote, which a transfer of leadership skips
     turn_cpu_ms: float = 0
+    turn_system_ms: float = 0  # the part of that turn's CPU time that the kernel took, to a tick of its clock
+    scanned_pages: int = 0  # those that the machine's processes have scanned so far, when they found no free memory
     turn_ms: float = 0
     memory_bytes: int = 0
     scrub_ended_s: int = 0
@@ -36,6 +39,10 @@ class Sample(msgspec.Struct):
     has_index_work: bool = False
     votes: int = 0  # the number of data partitions in which it votes
     compacted: dict[int, int] = {}  # by partition
+
+
+def _system_s() -> float:
+    return resource.getrusage(resource.RUSAGE_THREAD).ru_stime
 
 
 class _Probe:
@@ -49,8 +56,10 @@ class _Probe:
 
     def turn(self, node: Node, *arguments: Any) -> None:
         began_cpu_s, began_s, sample = time.thread_time(), time.monotonic(), self._sample
+        began_system_s = _system_s()
         self._turn(node, *arguments)
-        sample.turn_cpu_ms = max(sample.turn_cpu_ms, 1000 * (time.thread_time() - began_cpu_s))
+        if (cpu_ms := 1000 * (time.thread_time() - began_cpu_s)) > sample.turn_cpu_ms:
+            sample.turn_cpu_ms, sample.turn_system_ms = cpu_ms, 1000 * (_system_s() - began_system_s)
         sample.turn_ms = max(sample.turn_ms, 1000 * (time.monotonic() - began_s))
         before, self._roles = self._roles, {number: each.raft.role for number, each in node.state.replicas.items()}
         sample.elections += sum(
@@ -74,6 +83,7 @@ class _Probe:
         sample, state = self._sample, node.state
         sample.time_s = time.monotonic()
         sample.memory_bytes = 1024 * int(Path("/proc/self/status").read_text().split("RssAnon:")[1].split()[0])
+        sample.scanned_pages = int(Path("/proc/vmstat").read_text().split("pgscan_direct ")[1].split()[0])
         sample.scrub_ended_s = state.metrics.scrub_ended_s
         for replica in (each for each in state.replicas.values() if isinstance(each, DataPartition)):
             merges = replica.index.merges

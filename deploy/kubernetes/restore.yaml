@@ -40,8 +40,8 @@ spec:
         - secretRef: {name: rewind-s3}
         - configMapRef: {name: rewind-restore}
         volumeMounts:
-        - {name: data, mountPath: /var/lib/rewind}
         - {name: backup-key, mountPath: /etc/rewind-backup/key, readOnly: true}
+        - {name: data, mountPath: /var/lib/rewind}
       containers:
       - name: node
         env:

@@ -135,6 +135,11 @@ spec:
             # For `rewind` in a node's pod.
             - {name: REWIND_SERVERS, value: "rewind-0.$(DOMAIN):7070,rewind-1.$(DOMAIN):7070,rewind-2.$(DOMAIN):7070"}
             - {name: REWIND_CREDENTIALS, value: /etc/rewind/cluster.key}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/rewind}
+            # The whole directory, because a file mounted with `subPath` is not updated when the secret changes.
+            - {name: key, mountPath: /etc/rewind, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
           ports:
             - {name: clients, containerPort: 7070}
             - {name: peers, containerPort: 7071}
@@ -156,11 +161,6 @@ spec:
             periodSeconds: 1
             timeoutSeconds: 5
             failureThreshold: 1
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/rewind}
-            # The whole directory, because a file mounted with `subPath` is not updated when the secret changes.
-            - {name: key, mountPath: /etc/rewind, readOnly: true}
-            - {name: tmp, mountPath: /tmp}
       volumes:
         - name: key
           secret: {secretName: "rewind", defaultMode: 0440}

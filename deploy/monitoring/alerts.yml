@@ -1,5 +1,6 @@
 # Prometheus alerting rules for Rewind. None fires on a healthy cluster, whatever its size.
-# Each job whose name begins with "rewind" is treated as one cluster. prometheus.yml says how to install the rules.
+# Each job whose name begins with "rewind" is treated as one cluster, and with "standby-rewind" as its standbys.
+# prometheus.yml says how to install the rules.
 # Each `runbook_url` is a path in Rewind's repository: put the address of your copy before it. Only critical alerts are
 # meant to page. After a change, in this folder:
 #
@@ -11,7 +12,7 @@ groups:
       - alert: RewindNotWatched
         # Fires when Prometheus has no Rewind target, or cannot scrape a node that the cluster does not miss.
         expr: >
-          absent(up{job=~"rewind.*"})
+          absent(up{job=~"(standby-)?rewind.*"})
           or (up{job=~"rewind.*"} == 0 and on(job) max by (job) (rewind_nodes_missing) == 0)
         for: 5m
         labels: {severity: warning}
@@ -114,6 +115,18 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the backup of {{ $labels.job }} is old, damaged or missing: `rewind status` says which"
+          runbook_url: docs/operate/runbook.md#a-backup-fails
+
+      - alert: RewindStandbyBehind
+        # Fires when a standby is down, or its recovery point is over 15 minutes old; adapt this to your backups.
+        # The second line is for a job with another name.
+        expr: >
+          (up{job=~"standby-rewind.*"} unless on(job, instance) rewind_standby_age_seconds <= 900)
+          or on(job, instance) rewind_standby_age_seconds > 900
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the standby {{ $labels.instance }} is down or has no recent recovery point: its log says why"
           runbook_url: docs/operate/runbook.md#a-backup-fails
 
       - alert: RewindHostHoldsMajority

@@ -442,3 +442,40 @@ tests:
             exp_annotations:
               summary: "the context orders stores over 90 % of its limit: `rewind context usage`"
               runbook_url: docs/operate/runbook.md#space-runs-out-or-deleted-data-stays
+
+  - name: a standby that is stopped, left behind or replaced by a node is told, and a restart or a short outage is not
+    interval: 1m
+    input_series:
+      - {series: 'up{job="standby-rewind", instance="fine"}', values: "1x5 0 1x40"}
+      - series: 'rewind_standby_age_seconds{job="standby-rewind", instance="fine"}'
+        values: "10+60x5 stale 10+60x14 10+60x14 10+60x10"
+      - {series: 'up{job="standby-rewind", instance="stopped"}', values: "1x10 0x30"}
+      - {series: 'rewind_standby_age_seconds{job="standby-rewind", instance="stopped"}', values: "10x10 stale"}
+      - {series: 'up{job="standby-rewind", instance="node"}', values: "1x40"}
+      - {series: 'rewind_standby_age_seconds{job="standby-rewind", instance="node"}', values: "10x10 stale"}
+      - {series: 'up{job="standby-rewind", instance="behind"}', values: "1x40"}
+      - {series: 'rewind_standby_age_seconds{job="standby-rewind", instance="behind"}', values: "10+60x40"}
+      - {series: 'rewind_standby_age_seconds{job="other", instance="misnamed"}', values: "10+60x40"}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname!="RewindStandbyBehind"})', eval_time: 30m, exp_samples: []}
+    alert_rule_test:
+      - {alertname: RewindStandbyBehind, eval_time: 12m, exp_alerts: []}
+      - alertname: RewindStandbyBehind
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: standby-rewind, instance: stopped}
+            exp_annotations:
+              summary: "the standby stopped is down or has no recent recovery point: its log says why"
+              runbook_url: docs/operate/runbook.md#a-backup-fails
+          - exp_labels: {severity: warning, job: standby-rewind, instance: node}
+            exp_annotations:
+              summary: "the standby node is down or has no recent recovery point: its log says why"
+              runbook_url: docs/operate/runbook.md#a-backup-fails
+          - exp_labels: {severity: warning, job: standby-rewind, instance: behind}
+            exp_annotations:
+              summary: "the standby behind is down or has no recent recovery point: its log says why"
+              runbook_url: docs/operate/runbook.md#a-backup-fails
+          - exp_labels: {severity: warning, job: other, instance: misnamed}
+            exp_annotations:
+              summary: "the standby misnamed is down or has no recent recovery point: its log says why"
+              runbook_url: docs/operate/runbook.md#a-backup-fails

@@ -36,3 +36,13 @@ scrape_configs:
     authorization: {credentials_file: rewind.token}
     static_configs:
       - targets: ["a.example:7072", "b.example:7072", "c.example:7072"]
+
+  # For standbys, which take the token of the cluster that they follow. Give each the certificate as above, with its
+  # name in it, and restart rewind-standby. After a switch, move their targets to the job above.
+  #- job_name: standby-rewind
+  #  scrape_interval: 10s
+  #  scheme: https
+  #  tls_config: {ca_file: rewind.crt}
+  #  authorization: {credentials_file: rewind.token}
+  #  static_configs:
+  #    - targets: ["d.example:7072", "e.example:7072", "f.example:7072"]

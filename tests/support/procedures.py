@@ -16,18 +16,24 @@ SECTIONS = {
 def steps_of(procedure):
     """Return the title and the names of the blocks of each step, as an operator meets them who follows the link."""
     page, heading = SECTIONS[procedure]
-    own = re.split(r"\n#+ ", _text(page).partition(f"# {heading}\n")[2])[0]
+    own = _section(page, heading)
     (anchor,) = re.findall(rf"\({CHECKLIST}#?([\w-]*)\)", own)
     shared = _text(CHECKLIST).partition(f"\n## {anchor.replace('-', ' ').capitalize()}")[2]
     steps = re.findall(r"^\d+\. \*\*(.+?)\.?\*\*(.*?)(?=^\S|\Z)", own + shared, re.MULTILINE | re.DOTALL)
     assert len(steps) == len(re.findall(r"^\d+\. ", own + shared, re.MULTILINE))
-    return [(title, re.findall(r"<!-- block: (\S+) -->", text)) for title, text in steps]
+    borrowed = re.search(r"steps 1 to (\d) of \[a switch]", own)
+    first = steps_of("switch")[: int(borrowed[1])] if borrowed else []
+    return first + [(title, re.findall(r"<!-- block: (\S+) -->", text)) for title, text in steps]
 
 
 def last_command(procedure):
     """Return a procedure's line of the checklist's last block."""
     (line,) = (each for each in block(*steps_of(procedure)[-1][1]).splitlines() if f" {procedure} " in each)
     return line
+
+
+def _section(page, heading):
+    return re.split(r"\n#+ ", _text(page).partition(f"# {heading}\n")[2])[0]
 
 
 def _text(page):

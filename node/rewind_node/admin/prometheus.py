@@ -29,6 +29,10 @@ class SnapshotCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """Yield the snapshot's age and all its metrics."""
         snapshot, age_s = self._read()
+        if snapshot is not None and "standby" in snapshot:  # The metrics below would fire a node's critical alerts.
+            for name, value in snapshot["metrics"]["gauges"].items():
+                yield _numbers(GaugeMetricFamily, _definition("gauge", name), value)
+            return
         age = "Seconds since the node's loop reported; below two while the loop runs."
         yield GaugeMetricFamily(PREFIX + "snapshot_age_seconds", age, age_s)
         if snapshot is None:

@@ -9,14 +9,17 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from rewind_cluster.clock import microseconds
 from rewind_cluster.lineage import LogReport
 from rewind_cluster.names import shown
+from rewind_cluster.util.formatting import shown_time
 from rewind_node.exits import ForeignClusterError, UsageError
 from rewind_node.formation.log_report import held_partitions, read_log_report, verify_log
 from rewind_node.storage.log.prepared import (
     Prepared,
     Recovery,
     delete_prepared,
+    is_marked_as_standby,
     put_prepared,
     read_prepared,
     stored_ancestors,
@@ -92,6 +95,12 @@ def report_at_start(store: Store, nonce: bytes) -> LogReport | None:
         return None
     if prepared.restore is not None and not prepared.restore.finished:
         raise UsageError(UNFINISHED_RESTORE)
+    if prepared.restore is not None and is_marked_as_standby(store):  # A reboot must not bootstrap a second cluster.
+        raise UsageError(
+            f"this data directory is a standby of cluster {prepared.source_cluster}, at "
+            f"{shown_time(microseconds(prepared.restore.until))}. To take over, first finish its restore with --until: "
+            'see "Switching to a standby" in the manual'
+        )
     if (report_id := store.node_value(REPORT_ID_KEY)) is None:
         store.put_node_value(REPORT_ID_KEY, report_id := nonce)
         store.commit()

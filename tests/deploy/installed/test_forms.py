@@ -22,6 +22,7 @@ from installing.deploy_files import (
     GATEWAY_UNIT,
     MANIFEST,
     MONITORING,
+    STANDBY_UNIT,
     UNIT,
     alert_rules,
     commands,
@@ -50,7 +51,7 @@ esac
 
 
 @pytest.mark.parametrize(
-    "name", [UNIT.name, GATEWAY_UNIT.name, BACKUP_UNIT.name, BACKUP_UNIT.with_suffix(".timer").name]
+    "name", [UNIT.name, GATEWAY_UNIT.name, STANDBY_UNIT.name, BACKUP_UNIT.name, BACKUP_UNIT.with_suffix(".timer").name]
 )
 def test_systemd_has_no_complaint_about_the_unit(tmp_path: Path, name: str) -> None:
     for file in UNIT.parent.iterdir():
@@ -80,7 +81,7 @@ def test_enabling_a_unit_makes_it_or_its_timer_start_at_boot(tmp_path: Path, nam
     assert [link.stem for link in units.glob("*.target.wants/*")] == [Path(name).stem]
 
 
-@pytest.mark.parametrize("unit", [UNIT, BACKUP_UNIT, GATEWAY_UNIT], ids=["node", "backup", "gateway"])
+@pytest.mark.parametrize("unit", [UNIT, BACKUP_UNIT, GATEWAY_UNIT, STANDBY_UNIT], ids=lambda unit: unit.stem)
 def test_the_unit_s_exposure_is_at_most_2_of_10(unit: Path) -> None:
     run("systemd-analyze", "security", "--offline=true", "--threshold=20", unit)
 

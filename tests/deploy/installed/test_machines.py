@@ -17,9 +17,9 @@ import pytest
 from installing.containers import COMMAND_POLL_S, Container, Site, run, site_of
 from installing.deploy_files import (
     BACKUP_UNIT,
+    CLONE,
     GATEWAY_UNIT,
     MONITORING,
-    ROOT,
     UNIT,
     alert_rules,
     commands,
@@ -28,24 +28,14 @@ from installing.deploy_files import (
     unit_start,
     unit_words,
 )
-from installing.images import Buildah
 from manual import block
 from waiting import until
 
 HOSTS = ("a.example", "b.example", "c.example")
-CLONE = f"{ROOT}:/clone:ro"
 SHARED = ("opt", "usr")  # The machines share these folders, because nothing changes there after the installation.
-INSTALL_PACKAGES = """
-export DEBIAN_FRONTEND=noninteractive
-apt-get install -q -y --no-install-recommends adduser openssl strace
-# Prometheus goes without its other dependencies, which are 200 MB of JavaScript for its web pages.
-(cd /tmp && apt-get download prometheus && dpkg --install --force-depends prometheus_*.deb && rm prometheus_*.deb)
-apt-get clean
-python3 -m compileall -qq -j 0 /opt/python/lib
-rm -r /var/lib/apt/lists
-"""
 AS_OPERATOR = "REWIND_SERVERS=b.example:7070 REWIND_CREDENTIALS=/root/cluster.key /opt/rewind/bin/"
 BACKUPS = "/mnt/backups"
+OF_STANDBYS = "rewind_standby_age_seconds", 'up{job=~"standby-rewind.*"}'  # see test_services.py
 BACKUP_AGE = "rewind_backup_age_seconds"
 # An import of `ctypes` asks for this page, and goes on if it is refused.
 PAGE_OF_CTYPES = "mmap(NULL, 4096, PROT_READ|PROT_WRITE|PROT_EXEC"
@@ -89,15 +79,6 @@ class Machines:
 def before_systemctl(lines: list[str]) -> list[str]:
     assert lines[-1].startswith("systemctl ")
     return lines[:-1]
-
-
-@pytest.fixture(scope="module")
-def installed(buildah: Buildah, debian: Path) -> Path:
-    """Return the root of a machine on which the packages and Rewind are installed."""
-    name, root = buildah.copy_of(debian)
-    script = "\n".join([INSTALL_PACKAGES, *commands(UNIT)[0]])
-    buildah("run", f"--volume={CLONE}", "--workingdir=/clone", name, "--", "sh", "-ec", script)
-    return root
 
 
 def machine(site: Site, host: str, installed: Path, folder: Path) -> Container:
@@ -157,7 +138,7 @@ def test_each_series_that_an_alert_queries_exists(machines: Machines) -> None:
     selectors = set(re.findall(r"\b(?:up|rewind_\w+)\b(?:{.*?})?", " ".join(alert_rules().values())))
 
     assert len(selectors) > 10
-    for selector in selectors - {"rewind_rebuild_progress_ratio"}:  # That appears only during a rebuild.
+    for selector in selectors - {"rewind_rebuild_progress_ratio", *OF_STANDBYS}:  # That appears only during a rebuild.
         machines.wait_answered(selector)
 
 

@@ -2,7 +2,6 @@
 
 import os
 import shlex
-import subprocess
 import time
 from pathlib import Path
 from uuid import uuid4
@@ -11,6 +10,7 @@ import pytest
 from real_kubernetes.commands import OLD_RELEASE, OLD_VERSION, ROOT, VERSION
 from real_kubernetes.namespace import HUB, SCRIPT, Namespace, cluster
 from real_kubernetes.writer import Writer
+from real_nodes.releases import extract
 from real_nodes.s3_server import BUCKET, running_s3_server, s3_variables
 
 KUBE_HOME = Path(os.environ.get("KUBE_HOME", "/var/tmp/rewind-kubernetes"))  # noqa: S108 - as in kubernetes.sh
@@ -29,10 +29,7 @@ def has_image(version):
 @pytest.fixture(scope="session")
 def old_release(tmp_path_factory):
     """Return a folder with the source of the last release, from the Git history here or in CHECKOUT."""
-    folder = tmp_path_factory.mktemp("release")
-    archive = subprocess.check_output(["git", "-C", os.environ.get("CHECKOUT", ROOT), "archive", OLD_RELEASE])  # noqa: S607
-    subprocess.run(["tar", "--extract"], cwd=folder, input=archive, check=True)  # noqa: S607
-    return folder
+    return extract(OLD_RELEASE, tmp_path_factory.mktemp("release"))
 
 
 @pytest.fixture(scope="session", autouse=True)

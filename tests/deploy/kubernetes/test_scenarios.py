@@ -332,6 +332,34 @@ def test_08_all_volumes_are_lost_and_restored_twice_first_with_a_wrong_id(kube, 
 
 
 @pytest.mark.usefixtures("bucket")
+def test_08_standbys_follow_a_backup_outlast_a_restart_and_take_over(kube, writer):
+    def wait_for(point):
+        for number in range(3):
+            kube.repeat(f"kubectl logs standby-rewind-{number} | grep 'up to {point['TIME']}'")
+
+    def of_standby(line):
+        return line.replace("rewind deploy/", "standby deploy/")
+
+    install(kube, writer)
+    first, (*_, helm), (upgrade,) = back_up(kube), manual("install"), manual("function")
+    values = '--set existingSecret=rewind,http.metricsOpen=true,restore.follow=true --set-string restore.cluster="$ID"'
+    kube.run(f"{of_standby(helm)} {SMALL} {values}", **first)
+    wait_for(first)
+    metrics = kube.run(f"curl --fail http://standby-rewind-0.standby-rewind.{kube.name}.svc:7072/metrics")
+    kube.run("kubectl delete pod standby-rewind-1")
+    without_values = "upgrade --set restore.follow=false,restore.cluster="
+    assert "set restore.until" in kube.refusal(of_standby(upgrade), without_values)
+
+    with writer.outage():  # The writer is stopped by giving it the new addresses.
+        kube.run(r"sed -i -E 's/(rewind-[0-9])\.rewind\./standby-\1.standby-rewind./g' ~/shop.rewind")
+        last = back_up(kube)
+        kube.run(*manual("scale"), REPLICAS=0)
+        kube.run(of_standby(upgrade), *manual("switch"), **last)
+
+    assert "rewind_standby_age_seconds" in metrics
+
+
+@pytest.mark.usefixtures("bucket")
 def test_09_a_rotated_key_outlasts_an_upgrade(kube, writer):
     def reach(step):
         until(lambda: kube.status()["keys"]["rotation"] == step, f"the next step is {step}")

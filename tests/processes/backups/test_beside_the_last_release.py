@@ -64,6 +64,7 @@ def test_a_standby_and_a_backup_go_on_and_lose_the_erased_data(make_cluster, tmp
     last = json.loads(command(*backup).out)
     with following(old_node):
         assert (last["chain"], last["full"]) == (first["chain"], False)
+    subprocess.run([*PROGRAM, "restore", repository, "--data-dir", standby], check=True, capture_output=True)
     with rewind.connect(new.serve().url, timeout=WAIT_MAX_S) as store:
         events = sorted((event.type, event.erased) for event in store.read_all())
     assert events == [("$erased", False), ("Placed", False), ("Registered", True)]

@@ -16,6 +16,7 @@ from types import SimpleNamespace
 import pytest
 from manual import block
 from procedures import SECTIONS, last_command, steps_of
+from real_nodes import standby_unit
 from real_nodes.cluster import WAIT_MAX_S
 from real_nodes.keyed_cluster import KeyedCluster, command, key_command
 from real_nodes.shell import run_script
@@ -34,18 +35,15 @@ NAMED = {
     "Stop the applications and all nodes": "missing: recovery",
     "Stop the applications": LEFT_BEHIND,
     "Install": "missing: nodes",
-    "Prepare each seed": "missing: restore",
-    "Start a standby": None,
     "Copy each surviving": None,
     "Take the last backup": LEFT_BEHIND,
-    "Stop the old nodes": "missing: old-nodes|missing: restore",
+    "Stop and check the old nodes": "missing: old-nodes|missing: restore",
     "Set the old data aside": "missing: nodes",
     "Restore on each": "missing: restore",
     "Finish the restore": "missing: restore",
     "Recover on every node": "missing: recovery|missing: nodes",
     "Add the backup": "unchecked: old-backup",
     "Start the n": "missing: nodes",
-    "Check the old nodes": "unchecked: old-nodes",
     "Repeat the revocations": "unchecked: deletions",
     "Confirm each retention": "missing: status: (the recovery|--no-retention) has paused the retention of context",
     "Update the users' files": "missing: applications",
@@ -94,9 +92,18 @@ class Operator:
         self._repository, self._applications_use = self.old.directory / "repository", self.old
         self._variables = {"URL": self._repository, "ID": template.cluster_id, "TIME": template.until}
         self._variables |= {"OLD": self.old.servers, "K": 2 if procedure == "split" else ""}
-        self._definitions = self.check_output = ""
+        self.check_output = ""
         self.old.serve()
+        if procedure in ("switch", "split"):
+            self._run_standby()
         self._write()
+
+    def _run_standby(self):
+        """Install a standby, and let a restore stand in for the time that it has run."""
+        if not self._is_installed:
+            self._install()
+        script = standby_unit.install(beside_node=self.new is self.old) + standby_unit.start(0)
+        assert "Restored" in self.run(re.sub(r" --follow| --http-listen \S+", "", script))
 
     @staticmethod
     def _folder(path):
@@ -114,7 +121,7 @@ class Operator:
         cluster = cluster or self.new
         home, node = cluster.directory, cluster.nodes[0]
         (home / "node.toml").write_text(f'data-dir = "{node.directory}"', encoding="utf-8")
-        text = self._definitions + text
+        text = standby_unit.NO_SYSTEMD + text
         for written, local in {
             "runuser -u rewind -- /opt/rewind/bin/": "",
             "-o rewind ": "",
@@ -128,7 +135,7 @@ class Operator:
             "python rebuild.py": "true",
             "restore URL": f"restore $URL --backup-key {self.old.directory / 'backup.key'}",
             "--lost n2,n3": "--verify",
-            '--until "$TIME" \\': '--until "$TIME" --no-retention \\',
+            '"$ID" --until "$TIME" \\': '"$ID" --until "$TIME" --no-retention \\',
             "NAME": "booking",
             "SINCE": "$TIME",
             " ID": " $ID",
@@ -152,13 +159,10 @@ class Operator:
             "Stop the applications and": self._stop_all,
             "Stop the applications": self._stop_applications,
             "Install": self._install,
-            "Prepare each seed": lambda: setattr(self, "_definitions", block(*blocks)),
-            "Start a standby": lambda: self.run("restore_seed"),  # It stands for a standby that is stopped again.
             "Take the last backup": self._take_last_backup,
-            "Stop the old nodes": self.old.stop,
             "Add the backup": lambda: self._add_backup(block(*blocks)),
             "Start the n": self._start_nodes,
-            "Check the old nodes": self._check_old_nodes,
+            "Stop and check the old nodes": self._check_old_nodes,
             "Confirm each retention": self._confirm_retentions,
             "Update the users' files": lambda: setattr(self, "_applications_use", self.new),
             "Start the applications": self._start_applications,
@@ -177,6 +181,7 @@ class Operator:
         self.old.stop()
 
     def _check_old_nodes(self):
+        self.old.stop()
         self.check_output = self.run(f"{{ {block('standby-old-nodes')} }} 2>&1", self.old)
 
     def _install(self):

@@ -11,9 +11,11 @@ from fakes.kubernetes import container_variables
 
 ROOT = Path(__file__).parents[3]
 DEPLOY = ROOT / "deploy"
+CLONE = f"{ROOT}:/clone:ro"  # as a volume
 UNIT = DEPLOY / "systemd/rewind-node.service"
 BACKUP_UNIT = DEPLOY / "systemd/rewind-backup.service"
 GATEWAY_UNIT = DEPLOY / "systemd/rewind-gateway.service"
+STANDBY_UNIT = DEPLOY / "systemd/rewind-standby.service"
 DOCKERFILE = DEPLOY / "container/Dockerfile"
 COMPOSE = DEPLOY / "container/compose.yaml"
 MANIFEST = DEPLOY / "kubernetes/rewind.yaml"

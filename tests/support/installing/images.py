@@ -11,6 +11,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from installing.containers import run
+from installing.deploy_files import ROOT
 
 # Folders of /usr/share that Debian's slim images lack.
 LEFT_OUT = ("doc", "info", "locale", "man")
@@ -42,6 +43,15 @@ def install_debian(root: Path) -> None:
     if index := os.environ.get("PIP_INDEX_URL"):
         settings.append(f"index-url = {index}")
     (root / "etc/pip.conf").write_text("\n".join(settings), encoding="utf-8")
+
+
+def run_in(root: Path, *lines: str) -> None:
+    """Run lines as root in a machine's files, with this machine's network, in the clone. Root's home is not kept."""
+    run(
+        *("bwrap", "--bind", root, "/", "--dev", "/dev", "--proc", "/proc", "--tmpfs", "/root"),
+        *("--ro-bind", ROOT, "/clone", "--chdir", "/clone", "--clearenv", "--setenv", "HOME", "/root"),
+        *("--setenv", "PATH", "/usr/local/bin:/usr/sbin:/usr/bin", "sh", "-ec", "\n".join(("umask 022", *lines))),
+    )
 
 
 class Buildah:

@@ -47,7 +47,7 @@ spec:
     {{- end }}
 {{- end }}
 
-{{- if .Values.backup.enabled }}
+{{- if and .Values.backup.enabled (not .Values.restore.follow) }}
 {{- $name := printf "%s-backup" (include "rewind.fullname" .) }}
 {{- $own := .Values.backup }}
 apiVersion: batch/v1

@@ -1,4 +1,4 @@
-{{- if .Values.gateway.enabled }}
+{{- if and .Values.gateway.enabled (not .Values.restore.follow) }}
 {{- $name := printf "%s-gateway" (include "rewind.fullname" .) }}
 {{- $own := .Values.gateway }}
 apiVersion: v1

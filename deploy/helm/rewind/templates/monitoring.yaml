@@ -25,8 +25,8 @@ spec:
         credentials: {name: {{ quote .tokenSecret }}, key: token}
       {{- end }}
       relabelings:
-        # The rules take each job whose name begins with "rewind" for one cluster.
-        - {action: replace, targetLabel: job, replacement: rewind/{{ $.Release.Namespace }}/{{ $name }}}
+        # The rules take each job whose name begins with "rewind" for one cluster, and "standby-rewind" for standbys.
+        - {action: replace, targetLabel: job, replacement: {{ if $.Values.restore.follow }}standby-{{ end }}rewind/{{ $.Release.Namespace }}/{{ $name }}}
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
 {{- end }}
 {{- end }}

@@ -29,7 +29,10 @@ spec:
         - sh
         - -exc
         - |
-          {{- if int .Values.replicas }}
+          {{- if .Values.restore.follow }}
+          echo "the pods are standbys, which take no appends"
+          exit 1
+          {{- else if int .Values.replicas }}
           rewind context create helm-test
           rewind --context helm-test append "test-$RUN" --type Tested --data "written-by-$RUN"
           rewind --context helm-test --json read "test-$RUN" | grep "written-by-$RUN"

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from rewind_node.tools.kubernetes import users
 from rewind_node.tools.kubernetes.api import JobError, Object
-from rewind_node.tools.kubernetes.job import Job, has_condition
+from rewind_node.tools.kubernetes.job import Job, has_condition, is_serving, is_standby, main_command
 
 WELL_TIMEOUT_S = 20  # After this time the log shows why not all is well, and the wait begins again.
 RESTARTS_MAX = 2  # A container that has failed once more than this will hardly start without a change.
@@ -20,6 +20,9 @@ def run(job: Job) -> None:
         job.wait(lambda: _stopping(job))
         return
     job.wait(lambda: _replace_next(job, restarts_ready=False))
+    if is_standby(job.release.preparation):
+        job.log("all standbys are up to date and ready")
+        return
     job.wait(lambda: _record_partitions(job))
     _finish_scale_in(job)
     if job.release.users:
@@ -65,9 +68,10 @@ def _replace_next(job: Job, *, restarts_ready: bool) -> str:
     revision = stateful_set["status"]["updateRevision"]
     outdated = [pod for pod in staying if pod["metadata"]["labels"].get("controller-revision-hash") != revision]
     unready = [pod for pod in staying if not has_condition(pod, "Ready")]
-    if len(unready) < len(staying) and not _has_cluster(job):
+    is_any_serving = any(map(is_serving, staying))
+    if is_any_serving and not _has_cluster(job):
         job.record(bootstrap="never")
-    if broken := _useless(job, outdated, is_any_ready=len(unready) < len(staying)):
+    if broken := _useless(job, outdated, is_any_serving=is_any_serving):
         for pod in broken:
             job.api.delete("pods", pod)
         return f"deleted {_names(broken)}, outdated and not serving"
@@ -96,13 +100,13 @@ def _has_cluster(job: Job) -> bool:
     return job.state().get("bootstrap") == "never"
 
 
-def _useless(job: Job, outdated: list[Object], *, is_any_ready: bool) -> list[Object]:
+def _useless(job: Job, outdated: list[Object], *, is_any_serving: bool) -> list[Object]:
     """Return the outdated pods that serve nobody. They must be deleted, because an exhausted budget protects them too.
 
     After an installation, a restore or a recovery with wrong values, they include those that wait for the others.
     """
-    stopped = [pod for pod in outdated if not _is_running(pod)]
-    if not is_any_ready and ((stopped and job.release.preparation) or not _has_cluster(job)):
+    stopped = [pod for pod in outdated if not _is_running(pod) or is_standby(main_command(pod["spec"]))]
+    if not is_any_serving and ((stopped and job.release.preparation) or not _has_cluster(job)):
         return outdated
     return stopped
 

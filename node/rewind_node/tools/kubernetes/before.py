@@ -12,7 +12,7 @@ from decimal import Decimal
 
 from rewind_node.keys import key_file
 from rewind_node.tools.kubernetes.api import JobError, Object
-from rewind_node.tools.kubernetes.job import CommandError, Job, has_condition
+from rewind_node.tools.kubernetes.job import CommandError, Job, is_serving, is_standby, main_command
 
 APPLY_MAX = timedelta(minutes=1)  # from the first object of one `kubectl apply` to the last
 UNITS = {"": Decimal(1), "m": Decimal("0.001")} | {
@@ -30,7 +30,7 @@ class Installed:
         self.stateful_set = job.stateful_set()
         self.claims = job.claims()
         pods = [pod for pod in job.pods().values() if "deletionTimestamp" not in pod["metadata"]]
-        self.is_serving = any(has_condition(pod, "Ready") for pod in pods)
+        self.is_serving = any(map(is_serving, pods))
         spec = self.stateful_set.get("spec")
         self.replicas: int = spec["replicas"] if spec else len(pods)  # An interrupted enlargement leaves only pods.
         self.pod: Object = spec["template"]["spec"] if spec else {}
@@ -69,9 +69,10 @@ class Installed:
         return next((each["secret"]["secretName"] for each in self.pod.get("volumes", ()) if each["name"] == "key"), "")
 
     def preparation(self) -> list[str]:
-        """Return the command of the init container that restores or recovers, if there is one."""
+        """Return the command that restores or recovers, or that of the standbys, if there is one."""
         containers = self.pod.get("initContainers", ())
-        return next((each["command"] for each in containers if each["name"] in ("restore", "recover")), [])
+        found = (each["command"] for each in containers if each["name"] in ("restore", "recover"))
+        return next(found, main_command(self.pod))
 
     def partitions(self) -> str:
         """Return the number of partitions that is recorded or that the nodes were given, or "" if there is none."""
@@ -183,6 +184,11 @@ def _check_preparation(job: Job, installed: Installed) -> None:
     """Refuse a start without volumes and without a restore, and a restore or recovery while the old nodes run."""
     release = job.release
     if not release.preparation:
+        if release.replicas and is_standby(installed.preparation()):
+            raise JobError(
+                "restore: the pods are standbys, on whose volumes no node starts. To switch to them, keep "
+                "restore.cluster, and set restore.until"
+            )
         if release.replicas and not installed.claims and installed.state.get("bootstrap") == "never":
             raise JobError(
                 "all volumes of the cluster are gone. Set restore.cluster and restore.until, or to begin with an empty "

@@ -21,12 +21,12 @@ from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.util.formatting import format_age, shown_time
 from rewind_node.exits import UsageError
 from rewind_node.tools.restore.listing import Listing
+from rewind_node.tools.restore.options import RETRY_INTERVAL_S
 from rewind_node.tools.restore.output import Output
 from rewind_node.tools.restore.restorer import Restorer
 from rewind_node.tools.restore.state import Restored
 
 POLL_INTERVAL_S = 0.5
-RETRY_INTERVAL_S = 5.0
 QUIET_S = 5.0  # After this long without a recovery point, the whole repository is listed.
 PAUSE_PER_LISTING = 100  # The pause after a listing is this many times as long, because large ones cost many requests.
 RELOAD_INTERVAL_S = 3600.0  # It is listed at least this often, so that pruned backups are forgotten.
@@ -35,7 +35,10 @@ REPEAT_INTERVAL_S = 60.0  # Warnings about being left behind are repeated this o
 
 
 class Standby:
-    """A standby whose first restore is done. It outlasts outages, pruned chains and a new secret in its key file."""
+    """A standby whose first restore is done. It outlasts outages, pruned chains and a new secret in its key file.
+
+    `problem` says why its recovery point does not advance, as of the last step, or is "".
+    """
 
     def __init__(
         self,
@@ -45,6 +48,7 @@ class Standby:
         output: Output,
         clock_s: Callable[[], float],
     ) -> None:
+        self.problem = ""
         self._restorer = restorer
         self._restored = restored
         self._read_keys = read_keys
@@ -68,10 +72,11 @@ class Standby:
             raise
         except (BackupError, InvalidArgumentError, UsageError) as error:
             self._output.warned(f"{error}; trying again in {RETRY_INTERVAL_S:.0f} s")
-            self._has_failed = True
+            self._has_failed, self.problem = True, str(error)
             return RETRY_INTERVAL_S
-        self._has_failed = False
-        self._warn_if_overdue()
+        self._has_failed, self.problem = False, self._overdue()
+        if self.problem:
+            self._warn("overdue", self.problem)
         return POLL_INTERVAL_S
 
     def _is_listing_due(self) -> bool:
@@ -90,18 +95,18 @@ class Standby:
         self._listed_s = self._clock_s()
         self._pause_s = min(max(QUIET_S, PAUSE_PER_LISTING * (self._listed_s - began_s)), RELOAD_INTERVAL_S)
 
-    def _warn_if_overdue(self) -> None:
+    def _overdue(self) -> str:
+        """Return the warning that a recovery point is overdue, or ""."""
         quiet_s = self._clock_s() - self._advanced_s
         if quiet_s < REPEAT_INTERVAL_S:
-            return
-        interval_us = self._restorer.catalog.last_interval_us
-        if quiet_s >= (OVERDUE_INTERVALS * interval_us / 1e6 or RELOAD_INTERVAL_S):
-            self._warn(
-                "overdue",
-                f"no recovery point has come for {format_age(int(quiet_s))}, so this standby stays at "
-                f"{shown_time(self._restored.until_us)}: check that cluster {self._restored.source_cluster} is still "
-                "backed up to this repository",
-            )
+            return ""
+        if quiet_s < (OVERDUE_INTERVALS * self._restorer.catalog.last_interval_us / 1e6 or RELOAD_INTERVAL_S):
+            return ""
+        return (
+            f"no recovery point has come for {format_age(int(quiet_s))}, so this standby stays at "
+            f"{shown_time(self._restored.until_us)}: check that cluster {self._restored.source_cluster} is still "
+            "backed up to this repository"
+        )
 
     def _warn(self, kind: str, text: str) -> None:
         if kind not in self._warned_s or self._clock_s() - self._warned_s[kind] >= REPEAT_INTERVAL_S:

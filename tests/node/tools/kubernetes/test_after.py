@@ -221,3 +221,13 @@ def test_jobs_that_the_platform_has_deleted_are_judged_by_their_work(namespace, 
         run(namespace, users=["backup"])
 
     assert "rewind-backup-user" in namespace.names("secrets")
+
+
+@pytest.mark.parametrize("is_switch", [False, True])
+def test_outdated_standbys_are_replaced_together_and_only_a_switch_asks_for_a_cluster(namespace, is_switch):
+    command = namespace.install_standbys()
+    namespace.failures = {} if is_switch else {"status": "no node answers"}
+
+    run(namespace, preparation=command[:-1] if is_switch else command)
+
+    assert namespace.actions == ["delete rewind-0", "delete rewind-1", "delete rewind-2"]

@@ -358,3 +358,16 @@ def test_nobody_is_told_to_delete_claims_that_may_have_data(namespace, sign):
     {"phase": claim["status"], "bootstrap": namespace.state}.get(sign, claim["spec"])[sign] = "other"
 
     assert "kubectl delete" not in refusal(namespace, storage_class="fast")
+
+
+def test_running_standbys_are_switched_to_by_a_restore_and_not_by_removing_their_values(namespace):
+    namespace.install_standbys()
+
+    assert "set restore.until" in refusal(namespace)
+    run(namespace, preparation=RESTORE)
+
+
+def test_a_cluster_that_serves_is_not_replaced_by_standbys(namespace):
+    namespace.install()
+
+    assert "must stop together" in refusal(namespace, preparation=[*RESTORE, "--follow"])

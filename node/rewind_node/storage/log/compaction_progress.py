@@ -45,6 +45,7 @@ def delete_progress_after_rollback(store: Store) -> None:
         delete_records(store, KEY_PREFIX)
         store.commit()
         store.engine.has_version_mark = True
+        store.engine.commit_without_journal()  # The journal does not hold the mark.
 
 
 def _key(partition: int) -> str:

@@ -20,6 +20,7 @@ from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.errors import DamagedError
 from rewind_cluster.protocol.nodes import NodeInfo
 from rewind_cluster.records import RecordBatch, RecordKind, Refusal, pack_record, pack_refusal, pack_run
+from rewind_node.network.clients import Outbox
 from rewind_node.partition.appends.uncommitted_state import UncommittedState
 from rewind_node.partition.applied.applying import SLICE_ROWS, EventIndex
 from rewind_node.storage.engine.memory_engine import MemoryEngine
@@ -176,7 +177,7 @@ def test_any_entry_can_be_added_to_the_uncommitted_state_or_is_corrupt(entry: En
         return
     assert overlay.tail_bytes == len(entry.data)
     try:
-        overlay.applied(entry, index.apply(entry))
+        overlay.apply(entry, Outbox({}))
     except DamagedError:
         return
 

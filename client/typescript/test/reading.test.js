@@ -176,8 +176,9 @@ test("a repeated command returns its first outcome, also after later events", as
   const first = await store.handle(stream, command);
   await store.append(stream, [event(100)], { expected: 1001 });
 
-  assert.deepEqual(await store.handle(stream, { ...command, decide: assert.fail }), first);
-  assert.deepEqual(first, { events: [event(1), event(2)], state: 499_503, version: 1001, token: first.token });
+  assert.deepEqual(await store.handle(stream, { ...command, decide: assert.fail }), { ...first, isRepeated: true });
+  const { token, ...outcome } = first;
+  assert.deepEqual(outcome, { events: [event(1), event(2)], state: 499_503, version: 1001, isRepeated: false });
   for (const id of ["", null, "\ud83d", "00000000-0000-0000-0000-000000000000"]) {
     await rejects(store.handle(stream, { ...command, id }), InvalidArgument);
   }
@@ -195,6 +196,7 @@ test("new events are folded as a reader gets them, and not written if that fails
     events: [event("1970-01-01T00:00:00.000Z")],
     state: "1970-01-01T00:00:00.000Z",
     version: 1,
+    isRepeated: false,
   });
 });
 
@@ -220,7 +222,7 @@ test("a command folds no part of a stream unasked", async () => {
   ]) {
     await rejects(store.handle(stream, sum), EventsDeleted, new RegExp(`${option}: true`));
     const { token, ...outcome } = await store.handle(stream, { ...sum, [option]: true });
-    assert.deepEqual(outcome, { events: [], state: 5, version: 4 });
+    assert.deepEqual(outcome, { events: [], state: 5, version: 4, isRepeated: false });
   }
 });
 

@@ -47,8 +47,9 @@ const store = connect({ urls: process.env.GATEWAY.split(","), timeout: 120_000, 
 const [followed, consumed, stop] = [[], new Set(), new AbortController()];
 let [written, isEnding] = [0, false];
 once(process.stdin.resume(), "end").then(() => (isEnding = true));
+const consuming = { after: "start", lease: 2000, maxAttempts: 100, signal: stop.signal };
 const readers = Promise.all([
-  store.consume("all", (event) => consumed.add(event.data), { lease: 2000, maxAttempts: 100, signal: stop.signal }),
+  store.consume("all", (event) => consumed.add(event.data), consuming),
   (async () => {
     for await (const page of store.subscribe({ signal: stop.signal })) followed.push(...page.events.map((e) => e.data));
   })(),
@@ -68,7 +69,7 @@ import { connect, EventsLost } from "rewind-eventstore";
 const store = connect({ urls: process.env.GATEWAY, timeout: 120_000, onError: () => {} });
 const show = (reader, event) => console.log(reader, event.type);
 const ends = await Promise.allSettled([
-  store.consume("all", (event) => show("group", event)),
+  store.consume("all", (event) => show("group", event), { after: "start" }),
   (async () => {
     for await (const page of store.subscribe()) for (const event of page.events) show("subscription", event);
   })(),

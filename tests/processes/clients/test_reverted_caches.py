@@ -18,7 +18,7 @@ from waiting import until
 
 import rewind
 from rewind.app import AsyncCommands, Erased, Reactor, Timer, Timers
-from rewind.app.commands import cache
+from rewind.app.commands import entries
 from rewind.eventsourcing import cache_guard
 
 pytestmark = pytest.mark.processes
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.processes
 
 @pytest.fixture
 def cluster(make_cluster, monkeypatch):
-    monkeypatch.setattr(cache, "TRUSTED_S", 0.1)  # A revert may take less time than an entry is trusted.
+    monkeypatch.setattr(entries, "TRUSTED_S", 0.1)  # A revert may take less time than an entry is trusted.
     monkeypatch.setattr(cache_guard, "TRUSTED_US", 100_000)
     return make_cluster(1, partitions=1).serve()
 

@@ -191,7 +191,8 @@ def test_a_partition_without_a_majority_stops_only_ordered_readers(tmp_path):
         store.append(first, [NewEvent("T", b"1") for _ in range(10)])
 
         assert len(unordered.wait_for(11)) == 11
-        assert len(list(store.read_all(limit=10))) == len(list(store.read_all(limit=10, consistency="any"))) == 10
+        assert len(list(store.read_all(limit=10, ordered=False))) == 10
+        assert len(list(store.read_all(limit=10, consistency="any"))) == 10
         reason = "10 events wait for partition 3, which has had no leader for"
         until(lambda: reason in ordered.log.read_text(), "the ordered tail says why it has stopped")
         assert len(ordered.lines()) == 1

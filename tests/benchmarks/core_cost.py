@@ -38,7 +38,7 @@ from rewind_node.core.node import Node
 from rewind_node.loop import turn
 from rewind_node.network.frames import Frames
 from rewind_node.storage.data_directory import DataDirectory
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 NAMES = ("n1", "n2", "n3")
 PARTITIONS = default_partitions(len(NAMES))
@@ -60,7 +60,7 @@ Steps = defaultdict[tuple[str, str], Counter[str]]  # by side and by "call" or "
 class Host:
     """A node and its `Carrier`: messages go straight into the receiver's queue. A name is also a peer address."""
 
-    def __init__(self, cluster: Cluster, name: str, store: Store, partitions: int) -> None:
+    def __init__(self, cluster: Cluster, name: str, store: NodeStore, partitions: int) -> None:
         self._cluster = cluster
         self._route = b"\0" + name.encode()
         self._name = name
@@ -126,7 +126,7 @@ class Host:
 class Cluster:
     """Three nodes and a client. `enter` is called with "nodes" or "client" before that side runs."""
 
-    def __init__(self, stores: Iterable[Store], partitions: int) -> None:
+    def __init__(self, stores: Iterable[NodeStore], partitions: int) -> None:
         self.random = Random(1)
         self.hosts = {name: Host(self, name, store, partitions) for name, store in zip(NAMES, stores, strict=True)}
         self.to_client: list[tuple[str, Frames]] = []

@@ -17,7 +17,7 @@ from rewind_node.storage.base.errors import StorageFailedError
 from rewind_node.storage.engine import file_pages, lmdb_reader
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.engine.lmdb_pages import BRANCH, LEAF, PAGE_HEAD, PAGE_HEADER_BYTES
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 ENTRIES = 600
@@ -27,7 +27,7 @@ CRASHED, DAMAGED, INTACT, WRONG = OUTCOMES = "crashed", "damaged", "intact", "wr
 def write_logs(path, random):
     """Write two logs whose pages alternate, and return the entries of the first."""
     engine, written = LmdbEngine.open(path), []
-    store = Store(engine)
+    store = NodeStore(engine)
     for partition in 1, 2:
         store.create_partition(partition)
     for index in range(1, ENTRIES + 1):
@@ -59,7 +59,7 @@ def read_log(path, expected, *, in_batches):
     try:
         engine = LmdbEngine.open(path)
         with patch.object(engine, "numbered_values", engine.numbered_values if in_batches else lambda *_: []):
-            found = [Entry.decode(each).data for each in Store(engine).scan_entries(1, 1, ENTRIES)]
+            found = [Entry.decode(each).data for each in NodeStore(engine).scan_entries(1, 1, ENTRIES)]
     except DamagedError, StorageFailedError:
         os._exit(10 + OUTCOMES.index(DAMAGED))
     os._exit(10 + OUTCOMES.index(INTACT if found == expected else WRONG))

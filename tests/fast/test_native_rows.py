@@ -13,7 +13,7 @@ from rewind_node.storage.base.layout import U64, log_table
 from rewind_node.storage.engine import file_pages
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.engine.lmdb_reader import DATA_FILE
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 SIZES = (0, 30, 300, 300, 1500, 1500, 4080)
 ROW_COUNT = 400
@@ -205,7 +205,7 @@ def test_a_cut_or_altered_file_gives_only_its_own_bytes_or_is_left_to_lmdb(engin
 
 def stored_log(engine, random):
     """Return a store whose log has 400 indexes, with a few gaps and large entries."""
-    store, index = Store(engine), 0
+    store, index = NodeStore(engine), 0
     store.raise_format()
     store.set_compression(is_on=random.random() < 0.5)
     store.create_partition(1)
@@ -248,7 +248,7 @@ def test_batches_of_a_log_have_what_a_scan_finds_whichever_row_is_lost_or_stray(
 
 
 def test_most_small_entries_of_a_committed_log_come_in_batches(engine):
-    store = Store(engine)
+    store = NodeStore(engine)
     store.create_partition(1)
     store.append_entries(1, [Entry.build(RECORDS, 1, index, index, NO_DIGEST, b"body") for index in range(1, 201)])
     engine.commit_without_journal()

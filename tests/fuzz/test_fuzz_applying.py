@@ -24,7 +24,7 @@ from rewind_node.network.clients import Outbox
 from rewind_node.partition.appends.uncommitted_state import UncommittedState
 from rewind_node.partition.applied.applying import SLICE_ROWS, EventIndex
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import PositionRow, Store
+from rewind_node.storage.log.store import NodeStore, PositionRow
 
 SMALL = st.integers(0, 3)
 BELOW_0 = st.integers(-3, -1)
@@ -98,7 +98,7 @@ GROUP_BODIES = st.lists(GROUP_RECORDS, min_size=1, max_size=12).map(b"".join)
 @search(300)
 @given(GROUP_BODIES)
 def test_any_group_records_yield_a_state_that_survives_a_restart_or_are_corrupt(body: bytes) -> None:
-    store = Store(MemoryEngine())
+    store = NodeStore(MemoryEngine())
     index = EventIndex(1, store, 0)
     index.positions.add(1, PositionRow(1, 3, 1))
     records = Entry.build(
@@ -121,7 +121,7 @@ def test_any_group_records_yield_a_state_that_survives_a_restart_or_are_corrupt(
         assert all(state.is_settled(position) for position in state.parked)
 
 
-def keep(index: EventIndex, store: Store) -> None:
+def keep(index: EventIndex, store: NodeStore) -> None:
     """Take a checkpoint of all that has been applied, and read it as a restart does."""
     index.begin_checkpoint()
     while index.checkpointing:
@@ -133,7 +133,7 @@ def keep(index: EventIndex, store: Store) -> None:
 @search(300)
 @given(committed())
 def test_any_entry_yields_a_storable_state_or_is_corrupt(entry: Entry) -> None:
-    store = Store(MemoryEngine())
+    store = NodeStore(MemoryEngine())
     index = EventIndex(1, store, 0)
     index.sessions.opened(1)
     try:
@@ -155,7 +155,7 @@ def test_no_entry_fails_lmdb(entry: Entry) -> None:
     with tempfile.TemporaryDirectory() as directory:
         machine = LmdbMachine(Path(directory), 1 << 20)
         try:
-            store = Store(machine.engine)
+            store = NodeStore(machine.engine)
             index = EventIndex(1, store, 0)
             index.sessions.opened(1)
             index.apply(entry)
@@ -169,7 +169,7 @@ def test_no_entry_fails_lmdb(entry: Entry) -> None:
 @search(200)
 @given(committed())
 def test_any_entry_can_be_added_to_the_uncommitted_state_or_is_corrupt(entry: Entry) -> None:
-    index = EventIndex(1, Store(MemoryEngine()), 0)
+    index = EventIndex(1, NodeStore(MemoryEngine()), 0)
     index.sessions.opened(1)
     try:
         overlay = UncommittedState(index, [entry])
@@ -209,4 +209,4 @@ def test_a_part_with_more_events_than_its_entry_is_corrupt(count: int) -> None:
     )
 
     with pytest.raises(DamagedError, match="its header says 1"):
-        EventIndex(1, Store(MemoryEngine()), 0).apply(entry)
+        EventIndex(1, NodeStore(MemoryEngine()), 0).apply(entry)

@@ -32,7 +32,7 @@ from rewind_node.storage.data_directory import check_format, read_format
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.index.stream_blocks import ROW, Block, pack_block
 from rewind_node.storage.log.position_blocks import pack_positions, unpack_block
-from rewind_node.storage.log.store import PositionRow, Store
+from rewind_node.storage.log.store import NodeStore, PositionRow
 
 GIVEN = {"name": "n1", "data_dir": "/d", "seeds": "h:1"}
 
@@ -342,7 +342,7 @@ def test_any_answer_stored_for_a_session_can_be_counted_or_is_corrupt(payload: b
 def one_row_each() -> MemoryEngine:
     """Return an engine that holds a stream, a position and a replica, all of partition 1."""
     engine = MemoryEngine()
-    store = Store(engine)
+    store = NodeStore(engine)
     put_segment(segments_of(store), {"order-1": run_of(1, 1)}, through=1)
     store.put_positions(1, 1, [PositionRow(1, 1, 1)])
     store.put_replica_state(1, layout.ReplicaState(1, 0, 0, 0, b"", 0, b"", 0))
@@ -358,7 +358,7 @@ def test_no_flipped_bit_of_a_key_gives_a_false_name_or_position(table: str) -> N
         engine = one_row_each()
         engine.delete(table, [key])
         engine.put(table, [(bytes(damaged), value)])
-        store = Store(engine)
+        store = NodeStore(engine)
 
         failure = found = None
         try:
@@ -382,7 +382,7 @@ def test_a_truncated_key_is_reported_as_corrupt_once(length: int) -> None:
             engine.put(table, [(key[:length], value)])
     if length not in (0, 2):
         engine.put(layout.RAFT, [(bytes(length), b"")])
-    store = Store(engine)
+    store = NodeStore(engine)
 
     if length >= layout.CONTEXT_KEY.size:
         with pytest.raises(DamagedError):
@@ -397,7 +397,7 @@ def test_a_truncated_key_is_reported_as_corrupt_once(length: int) -> None:
 @given(st.binary(max_size=12), st.booleans())
 def test_any_stored_format_is_known_newer_corrupt_or_foreign(value: bytes, sealed: bool) -> None:
     engine = MemoryEngine()
-    Store(engine)
+    NodeStore(engine)
     engine.put(layout.NODE, [(b"format", layout.seal(b"format", value) if sealed else value)])
     try:
         check_format(read_format(engine))

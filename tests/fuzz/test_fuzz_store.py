@@ -27,7 +27,7 @@ from rewind_cluster.errors import DamagedError
 from rewind_cluster.feature_levels import COMPACT_ROWS
 from rewind_node.storage.base.errors import AppendOrderError
 from rewind_node.storage.base.layout import U64_MAX, PositionRow
-from rewind_node.storage.log.store import GroupRow, ReplicaState, SessionRun, Store
+from rewind_node.storage.log.store import GroupRow, NodeStore, ReplicaState, SessionRun
 
 STEPS = 40
 SMALL_MAP_BYTES = 1 << 18  # so small that it has to grow during the test
@@ -74,7 +74,7 @@ class StoreModel(RuleBasedStateMachine):
     def start(self) -> None:
         self.directory = tempfile.TemporaryDirectory()
         self.machine = self.make(Path(self.directory.name))
-        self.store = Store(self.machine.engine)
+        self.store = NodeStore(self.machine.engine)
         self.store.commit()
         self.model = Model()
         self.durable = Model()
@@ -93,7 +93,7 @@ class StoreModel(RuleBasedStateMachine):
 
     @rule()
     def crash_and_reopen(self) -> None:
-        self.store = Store(self.machine.crash())
+        self.store = NodeStore(self.machine.crash())
         self.model = deepcopy(self.durable)
 
     @rule()
@@ -217,7 +217,7 @@ class StoreModel(RuleBasedStateMachine):
         done = self.store.drop_partition(partition, bytes_max)
         self.commit()
         if crash:
-            self.store = Store(self.machine.crash())
+            self.store = NodeStore(self.machine.crash())
         assert partition not in (*self.store.partitions(), *self.store.stateless_partitions())
         assert self.store.half_dropped_partitions() == [partition] * (not done)
         while not done:

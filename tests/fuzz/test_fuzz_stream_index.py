@@ -18,7 +18,7 @@ from rewind_node.partition.indexes.checkpoint_writer import ROWS_AT_ONCE
 from rewind_node.partition.indexes.stream_index import VERSION_MAX, StreamIndex
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.index import merge_scheduler, segments, stream_blocks
-from rewind_node.storage.log.store import Store, StreamRow
+from rewind_node.storage.log.store import NodeStore, StreamRow
 
 STEPS = 60
 CONTEXTS = (1, 7)
@@ -32,7 +32,7 @@ class IndexModel(RuleBasedStateMachine):
 
     @initialize()
     def start(self) -> None:
-        self.store = Store(MemoryEngine())
+        self.store = NodeStore(MemoryEngine())
         self.log: list[tuple[int, RecordBatch]] = []
         self.mark = self.durable_mark = 0
         self.applied = 0
@@ -98,7 +98,7 @@ class IndexModel(RuleBasedStateMachine):
         engine = self.store.engine
         assert isinstance(engine, MemoryEngine)
         engine.crash()
-        self.store = Store(engine)
+        self.store = NodeStore(engine)
         self.index = StreamIndex(1, self.store, self.durable_mark)
         self.mark = self.applied = self.durable_mark
         self.frozen = 0
@@ -149,7 +149,7 @@ def merge(index: StreamIndex) -> None:
 
 
 def test_a_stream_that_restarts_at_version_1_is_corrupt_when_its_rows_are_merged() -> None:
-    store = Store(MemoryEngine())
+    store = NodeStore(MemoryEngine())
     index = StreamIndex(1, store, 0)
     for number in range(1, merge_scheduler.MERGED_AT_ONCE + 1):
         streams = ["s", "t"] if number in (1, 4) else [f"other-{number}"]
@@ -163,7 +163,7 @@ def test_a_stream_that_restarts_at_version_1_is_corrupt_when_its_rows_are_merged
 
 
 def test_rows_of_one_hot_stream_are_written_in_slices() -> None:
-    store = Store(MemoryEngine())
+    store = NodeStore(MemoryEngine())
     index = StreamIndex(1, store, 0)
     for version in range(1, 3001):
         index.add(1, RecordBatch(1, version, 1, 0, ["hot"], [version], None, None), version, 5, 50)
@@ -180,7 +180,7 @@ def test_rows_of_one_hot_stream_are_written_in_slices() -> None:
 
 def test_a_slice_of_a_hot_stream_costs_the_same_however_many_rows_it_has() -> None:
     count = 20_000
-    index = StreamIndex(1, Store(MemoryEngine()), 0)
+    index = StreamIndex(1, NodeStore(MemoryEngine()), 0)
     index.add(1, RecordBatch(1, 1, 1, 0, ["hot"] * count, list(range(1, count + 1)), None, None), 1, 5, 50)
     index.freeze()
 

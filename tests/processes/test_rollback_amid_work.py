@@ -16,7 +16,7 @@ from waiting import until
 
 import rewind
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 from rewind_node.tools.local.demo import free_port_base
 from rewind_node.tools.local.local_cluster import LocalCluster
 
@@ -91,7 +91,7 @@ def test_a_killed_pass_goes_on_unless_a_release_without_version_marks_has_run(se
     first, second = map(int, re.findall(r"a pass begins at (\d+)", node.log_file.read_text()))
     assert (first, second > 20) == (0, goes_on)
     with closing(LmdbEngine.open(node.directory / "shard-0")) as engine:
-        log = Store(engine)
+        log = NodeStore(engine)
         assert not any(SECRET in entry for entry in log.scan_entries(1, 1, log.last_index(1)))
 
 

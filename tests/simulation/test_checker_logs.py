@@ -25,7 +25,7 @@ from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.records import RecordBatch, RecordKind, pack_record, pack_run
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import ReplicaState, Store
+from rewind_node.storage.log.store import NodeStore, ReplicaState
 from rewind_node.tools.dump.dump import dump
 
 CONTEXT = 3
@@ -44,7 +44,7 @@ def columns(events: list[NewEvent]) -> bytes:
     )
 
 
-def fill(store: Store) -> None:
+def fill(store: NodeStore) -> None:
     """Store four entries of partition 1: a session, one event, a run of two appends, and one event of another run."""
     bodies = [
         (pack_record(RecordKind.SESSION, ()), 0, 0, 0),
@@ -102,7 +102,7 @@ def expected_appends() -> list[tuple[StoredAppend, ...]]:
 
 
 def test_a_store_s_log_has_all_that_was_stored() -> None:
-    store = Store(MemoryEngine())
+    store = NodeStore(MemoryEngine())
     fill(store)
 
     log = log_of_store(store, 1, "n1")
@@ -120,13 +120,13 @@ def test_a_store_s_log_has_all_that_was_stored() -> None:
 
 def test_a_store_s_damaged_entry_is_damage_of_its_log() -> None:
     engine = MemoryEngine()
-    fill(Store(engine))
+    fill(NodeStore(engine))
     key = (2).to_bytes(8)
     data = engine.get("log:1", key)
     assert data is not None
     engine.put("log:1", [(key, data[:-1] + bytes([data[-1] ^ 1]))])
 
-    log = log_of_store(Store(engine), 1, "n1")
+    log = log_of_store(NodeStore(engine), 1, "n1")
 
     assert [entry.index for entry in log.entries] == [1, 3, 4]
     assert "entry 2" in log.damage[0]

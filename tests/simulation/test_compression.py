@@ -8,7 +8,7 @@ from simulator.faults.compression import ROWS
 from simulator.profiles import campaign_plan, draw_plan
 from simulator.run import run
 
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 SEED = 2_000_006  # with deletions
 STORED_SCAN = Plant(
@@ -19,7 +19,7 @@ STORED_SCAN = Plant(
     (),
     (
         Change(
-            Store._scan_log,
+            NodeStore._scan_log,
             """
             + stored = self.engine.get(layout.log_table(partition), key, stored=True)
               found = layout.index_of_key(key)

@@ -28,7 +28,7 @@ from rewind_node.formation.peer_discovery import members_at
 from rewind_node.network.peers import Link
 from rewind_node.state import State
 from rewind_node.state.write_counts import forget_witnessing
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 # The store key of the seeds with which this node last met its cluster. From 0.8.0 on the list ends in a comma. Older
 # programs take that for another list and write their own, which shows that one of them has run on the directory.
@@ -135,7 +135,7 @@ class OtherClusters:
         return set()
 
 
-def forget_after_rollback(store: Store) -> None:
+def forget_after_rollback(store: NodeStore) -> None:
     """Forget what was witnessed if a program before 0.8.0 has run since, which would have missed a node's revert."""
     with suppress(DamagedError):
         if (seeds := store.node_value(SEEDS_KEY)) and not seeds.endswith(b","):

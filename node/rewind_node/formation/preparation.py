@@ -25,7 +25,7 @@ from rewind_node.storage.log.prepared import (
     stored_ancestors,
     stored_bootstrap_record,
 )
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 REPORT_ID_KEY = "report-id"  # `--undo` keeps this row, so that a node which is prepared again can still enter.
 UNFINISHED_RESTORE = (
@@ -33,7 +33,7 @@ UNFINISHED_RESTORE = (
 )
 
 
-def source_cluster(store: Store) -> str | None:
+def source_cluster(store: NodeStore) -> str | None:
     """Return the ID of the cluster whose logs a store holds or is prepared for, None if there is none."""
     if prepared := read_prepared(store):
         return prepared.source_cluster
@@ -41,12 +41,12 @@ def source_cluster(store: Store) -> str | None:
     return bootstrap_record.cluster_id if bootstrap_record else None
 
 
-def is_recovered_from(store: Store, cluster_id: str) -> bool:
+def is_recovered_from(store: NodeStore, cluster_id: str) -> bool:
     """Return whether a store's cluster has replaced the given one in a recovery, directly or in an earlier step."""
     return any(each.recovered and each.cluster_id == cluster_id for each in stored_ancestors(store))
 
 
-def find_damage(store: Store, on_start: Callable[[int], None] = lambda _: None) -> dict[int, int]:
+def find_damage(store: NodeStore, on_start: Callable[[int], None] = lambda _: None) -> dict[int, int]:
     """Read all logs, and return the last intact index of each damaged one. `on_start` is called with each partition."""
     damaged = {}
     for partition in held_partitions(store):
@@ -56,7 +56,7 @@ def find_damage(store: Store, on_start: Callable[[int], None] = lambda _: None) 
     return damaged
 
 
-def plan_recovery(store: Store, cluster_id: str, recovery: Recovery) -> Prepared:
+def plan_recovery(store: NodeStore, cluster_id: str, recovery: Recovery) -> Prepared:
     """Return the row that `prepare_recovery` would write. Raises `ForeignClusterError` or `UsageError`."""
     before, bootstrap_record = read_prepared(store), stored_bootstrap_record(store)
     restore = before.restore if before else None
@@ -76,14 +76,14 @@ def plan_recovery(store: Store, cluster_id: str, recovery: Recovery) -> Prepared
     return Prepared(cluster_id, restore, recovery)
 
 
-def prepare_recovery(store: Store, cluster_id: str, recovery: Recovery) -> None:
+def prepare_recovery(store: NodeStore, cluster_id: str, recovery: Recovery) -> None:
     """Prepare a store to recover a cluster, unless it has done so already. Raises as `plan_recovery` does."""
     if not is_recovered_from(store, cluster_id):
         put_prepared(store, plan_recovery(store, cluster_id, recovery))
         store.commit()
 
 
-def report_at_start(store: Store, nonce: bytes) -> LogReport | None:
+def report_at_start(store: NodeStore, nonce: bytes) -> LogReport | None:
     """Return the log report of a node that starts, None if it is not prepared. Raises `UsageError`.
 
     The random `nonce` of the first such start becomes the report's ID. A copy of the directory from before that start
@@ -107,7 +107,7 @@ def report_at_start(store: Store, nonce: bytes) -> LogReport | None:
     return replace(read_log_report(store, prepared), report_id=report_id)
 
 
-def undo_recovery(store: Store) -> bool:
+def undo_recovery(store: NodeStore) -> bool:
     """Revert `prepare_recovery`, and return whether there was anything to revert. A restore stays."""
     prepared = read_prepared(store)
     if prepared is None or prepared.recovery is None:

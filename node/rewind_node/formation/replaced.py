@@ -6,25 +6,25 @@ of the store, and so moves with the data. It names its cluster, so that a recove
 
 from rewind_node.exits import RemovedNodeError
 from rewind_node.storage.log.prepared import read_prepared, stored_bootstrap_record
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 REPLACED_KEY = "replaced"
 
 
-def mark_replaced(store: Store, cluster_id: str) -> None:
+def mark_replaced(store: NodeStore, cluster_id: str) -> None:
     """Keep this cluster's node from starting, or with "" let it start again."""
     store.put_node_value(REPLACED_KEY, cluster_id.encode())
     store.commit()
 
 
-def is_replaced(store: Store) -> bool:
+def is_replaced(store: NodeStore) -> bool:
     """Return whether a node would start as a member of a cluster that was replaced."""
     record = stored_bootstrap_record(store)
     is_marked = record is not None and store.node_value(REPLACED_KEY) == record.cluster_id.encode()
     return is_marked and read_prepared(store) is None
 
 
-def check_not_replaced(store: Store) -> None:
+def check_not_replaced(store: NodeStore) -> None:
     """Raise `RemovedNodeError` if the directory is marked."""
     if is_replaced(store):
         raise RemovedNodeError(

@@ -21,7 +21,7 @@ from rewind_cluster.access.grants import EVERYTHING
 from rewind_cluster.access.keys import ClusterKey
 from rewind_cluster.access.users import ADMINISTRATOR, Access, User
 from rewind_node.exits import UsageError
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 STAGE_KEY = "security"
 KEY_HOLDER = User(ADMINISTRATOR, (), (EVERYTHING,))
@@ -56,7 +56,7 @@ class Keyring:
         self.certificate_expires_s: int | None = None  # the HTTP certificate's expiry, in seconds since the epoch
 
     @classmethod
-    def load(cls, store: Store, keys: Sequence[ClusterKey], *, insecure: bool, is_new: bool) -> Keyring:
+    def load(cls, store: NodeStore, keys: Sequence[ClusterKey], *, insecure: bool, is_new: bool) -> Keyring:
         """Return the keyring of a node that starts, or raise `UsageError`. `is_new`: it belongs to no cluster yet."""
         stage = Stage(store.node_value(STAGE_KEY) or b"")
         if stage is Stage.SECURE and not keys and not insecure:
@@ -66,7 +66,7 @@ class Keyring:
             keyring.set_stage(store, Stage.BORN_LOCKED if keyring.locks_clients else Stage.OPEN)
         return keyring
 
-    def set_stage(self, store: Store, stage: Stage) -> None:
+    def set_stage(self, store: NodeStore, stage: Stage) -> None:
         """Change the stage, and persist it."""
         if stage is not self.stage:
             self.stage = stage

@@ -14,7 +14,7 @@ from rewind_node.partition.data_partition import CURRENT_WITHIN_US, DataPartitio
 from rewind_node.partition.replica import APPLY_BYTES_MAX
 from rewind_node.state import State
 from rewind_node.storage.base.layout import NODE
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 SLICE_BYTES = 256 * 1024  # Applying so many bytes of single appends takes about 10 ms.
 COPY_PAUSE_US = 1_000_000  # If no entries of a copy have come for so long, the node has time to apply.
@@ -24,17 +24,17 @@ def _key(partition: int) -> str:
     return f"rebuilding:{partition}"
 
 
-def mark_rebuild(store: Store, partition: int) -> None:
+def mark_rebuild(store: NodeStore, partition: int) -> None:
     """Record that a data partition's replica rebuilds when it is loaded; the caller commits."""
     store.put_node_value(_key(partition), b"")
 
 
-def clear_mark(store: Store, partition: int) -> None:
+def clear_mark(store: NodeStore, partition: int) -> None:
     """Record that a partition's replica does not rebuild."""
     store.engine.delete(NODE, [_key(partition).encode()])
 
 
-def is_marked(store: Store, partition: int) -> bool:
+def is_marked(store: NodeStore, partition: int) -> bool:
     """Return whether a replica's rebuild is unfinished, or raise `DamagedError`."""
     return store.node_value(_key(partition)) is not None
 

@@ -23,7 +23,7 @@ from rewind_cluster.entry import MEMBERSHIP, Entry
 from rewind_cluster.protocol.peer_messages import EntriesAre
 from rewind_node.partition.repair import entry_covering
 from rewind_node.storage.base.page_cache import WAITING
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 SINGLE_STEPS_MAX = 32
 
@@ -31,7 +31,7 @@ SINGLE_STEPS_MAX = 32
 class LogComparison:
     """The comparison of one stored log. The entry at `index` is to be fetched next, and none is left at 0."""
 
-    def __init__(self, store: Store, partition: int, committed: int) -> None:
+    def __init__(self, store: NodeStore, partition: int, committed: int) -> None:
         self.index = committed
         self._store = store
         self._partition = partition

@@ -18,10 +18,10 @@ from rewind_node.formation.preparation import REPORT_ID_KEY
 from rewind_node.placement.replica_lifecycle import SLICE_BYTES, forget_ids, record_id
 from rewind_node.storage.base import layout
 from rewind_node.storage.log.prepared import delete_prepared
-from rewind_node.storage.log.store import ReplicaState, Store
+from rewind_node.storage.log.store import NodeStore, ReplicaState
 
 
-def inherit_logs(store: Store, bootstrap_record: BootstrapRecord, node_id: str, report: LogReport | None) -> None:
+def inherit_logs(store: NodeStore, bootstrap_record: BootstrapRecord, node_id: str, report: LogReport | None) -> None:
     """Create the replicas that a bootstrap record with a lineage assigns to a node; the caller commits.
 
     `report` is None unless this directory is prepared. Of a data partition's log that the new cluster cannot use, only
@@ -56,7 +56,7 @@ def inherit_logs(store: Store, bootstrap_record: BootstrapRecord, node_id: str, 
     store.engine.delete(layout.NODE, [REPORT_ID_KEY.encode(), COPY_KEY.encode()])
 
 
-def _keep(store: Store, log: LogEnd) -> int:
+def _keep(store: NodeStore, log: LogEnd) -> int:
     """Keep a log as far as it was reported, and return the index up to which its indexes are valid."""
     if not log.damaged:
         return store.known_state(log.partition).applied
@@ -64,13 +64,13 @@ def _keep(store: Store, log: LogEnd) -> int:
     return 0
 
 
-def _create_empty(store: Store, partition: int) -> None:
+def _create_empty(store: NodeStore, partition: int) -> None:
     if layout.log_table(partition) in store.engine.tables():
         _drop(store, partition, whole=True)
     store.create_partition(partition)
 
 
-def _drop(store: Store, partition: int, *, whole: bool) -> None:
+def _drop(store: NodeStore, partition: int, *, whole: bool) -> None:
     """Delete a replica: all of it if `whole`, else only the first slice, which marks it as being deleted."""
     with store.engine.cache.blocking():  # No turn runs meanwhile, so a wait for the disk would never end.
         while not store.drop_partition(partition, SLICE_BYTES) and whole:

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 import msgspec
 
 from rewind_node.storage.log.node_records import put_record, read_record
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 COMMITS_KEY = "commit-indexes"
 
@@ -29,7 +29,7 @@ class StoredCommit(msgspec.Struct, frozen=True, array_like=True):
 class CommitIndexes:
     """The rows of one cluster."""
 
-    def __init__(self, store: Store, cluster_id: str = "") -> None:
+    def __init__(self, store: NodeStore, cluster_id: str = "") -> None:
         self._store = store
         self._cluster_id = cluster_id
         stored_id, rows = read_record(store, COMMITS_KEY, tuple[str, list[StoredCommit]]) or ("", [])

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base import layout
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 RETENTION_CLOCK_KEY = "retention-clock"
 JUMP_US = 60_000_000  # A smaller step forward is followed at once.
@@ -27,7 +27,7 @@ class RetentionClock:
     `rewind_node.core.retention` reads and stores it. On a node that has never stored it, it starts at the wall clock.
     """
 
-    def __init__(self, store: Store, now_us: int, wall_us: int) -> None:
+    def __init__(self, store: NodeStore, now_us: int, wall_us: int) -> None:
         self._store = store
         stored_us = _load(store)
         self._is_stored = stored_us is not None
@@ -69,7 +69,7 @@ class RetentionClock:
             self._is_stored, self._store_us = False, now_us
 
 
-def _load(store: Store) -> int | None:
+def _load(store: NodeStore) -> int | None:
     """Return the stored time, or None. A corrupt one counts as 0, at which no event is due."""
     try:
         stored = store.node_value(RETENTION_CLOCK_KEY)

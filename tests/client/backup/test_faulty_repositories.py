@@ -31,7 +31,7 @@ from rewind_node.exits import UsageError
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.snapshots import pack_snapshot
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 from rewind_node.tools.restore.options import RestoreOptions
 from rewind_node.tools.restore.restorer import Restorer
 
@@ -67,7 +67,7 @@ class Workload:
         """Compact away all events that a partition has."""
         self.erased += self._data[partition]
         self.append(partition)
-        log, store = self.logs.entries[partition], Store(MemoryEngine())
+        log, store = self.logs.entries[partition], NodeStore(MemoryEngine())
         store.create_partition(partition)
         store.append_entries(partition, log)
         index = EventIndex(partition, store, 0)
@@ -212,7 +212,7 @@ class History:
         return process.start(method(audit, *arguments)).finish().result
 
     def _restores(self, until_us, undo_protections=False):
-        store = Store(MemoryEngine())
+        store = NodeStore(MemoryEngine())
         try:
             options = RestoreOptions(cluster_id=self.cluster_id, undo_protections=undo_protections)
             Restorer(store, self.storage, options).restore(until_us)

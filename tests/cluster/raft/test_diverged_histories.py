@@ -9,7 +9,7 @@ from rewind_cluster.raft.log import RaftLog
 from rewind_cluster.raft.membership import Membership, MembershipHistory
 from rewind_cluster.raft.messages import Append
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 
 def history(*steps):
@@ -23,7 +23,7 @@ def history(*steps):
 
 def refused(ours, theirs, first, protected=0):
     """Send a leader's entries from `first` on to a follower; return the index of the conflict, and what the log has."""
-    store = Store(MemoryEngine())
+    store = NodeStore(MemoryEngine())
     store.create_partition(1)
     store.append_entries(1, ours)
     log = RaftLog(store.log_store(1))

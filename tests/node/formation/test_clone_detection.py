@@ -11,7 +11,7 @@ from rewind_node.formation.clone_detection import CLEAR_AGE_GAP_US, SOLE_MEMBER_
 from rewind_node.network.peers import Incarnation
 from rewind_node.state.write_counts import accept_as_current
 from rewind_node.storage.base.errors import DataDirectoryInUseError
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 
 def clone_of(cluster, host, name="clone"):
@@ -97,7 +97,7 @@ def test_an_original_returns_after_its_copy_has_stood_in(cluster, is_forced):
     clone.crash()
 
     if is_forced:
-        accept_as_current(Store(original.engine))
+        accept_as_current(NodeStore(original.engine))
         original.engine.commit()
         original.start()
     else:
@@ -266,7 +266,7 @@ def test_an_operator_can_clear_the_mark_that_a_directory_is_a_clone(cluster):
         clone.start()
     original.crash()
 
-    clear_clone_mark(Store(clone.engine))
+    clear_clone_mark(NodeStore(clone.engine))
     clone.start()
 
     cluster.until(lambda: all_reach(cluster, original.node_id))

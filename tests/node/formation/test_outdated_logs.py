@@ -36,7 +36,7 @@ from rewind_node.partition.log_comparison import LogComparison
 from rewind_node.placement import replica_lifecycle
 from rewind_node.placement.leader_transfer import LeaderBalancer
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 
 def lose_first_history(cluster, *, first, second, deletes=False):
@@ -92,7 +92,7 @@ def fixed_leaders(monkeypatch):
 def test_a_newer_disk_that_is_put_in_after_its_snapshot_has_run_is_kept(cluster, second):
     partition = cluster.partition_of("order-1")
     newer = lose_first_history(cluster, first=8, second=second)
-    end = Store(newer).last_index(partition)
+    end = NodeStore(newer).last_index(partition)
 
     put_in(cluster, newer)
 
@@ -193,7 +193,7 @@ def test_a_newer_disk_is_kept_if_it_continues_the_log_of_an_idle_leader(cluster,
 def test_a_newer_disk_is_kept_although_its_last_entry_is_corrupt(cluster):
     partition = cluster.partition_of("order-1")
     newer = lose_first_history(cluster, first=3, second=6)
-    flip(SimpleNamespace(engine=newer), f"log:{partition}", Store(newer).last_index(partition).to_bytes(8))
+    flip(SimpleNamespace(engine=newer), f"log:{partition}", NodeStore(newer).last_index(partition).to_bytes(8))
 
     put_in(cluster, newer)
 
@@ -207,8 +207,8 @@ def test_a_newer_disk_is_kept_although_the_second_history_has_deleted_all_that_i
     partition, leader = cluster.partition_of("order-1"), cluster.hosts[2]
     newer = lose_first_history(cluster, first=4, second=12, deletes=deletes)
     delete_and_compact(cluster, *cluster.hosts[1:])
-    last = Entry.decode(Store(newer).entry(partition, Store(newer).last_index(partition)))
-    gap = Entry.decode(Store(leader.engine).entry(partition, last.index))
+    last = Entry.decode(NodeStore(newer).entry(partition, NodeStore(newer).last_index(partition)))
+    gap = Entry.decode(NodeStore(leader.engine).entry(partition, last.index))
     assert (gap.is_gap, gap.term) == (True, last.term)
     assert gap.index > last.index
 
@@ -224,7 +224,7 @@ def test_a_newer_disk_is_kept_although_the_only_entry_that_can_show_the_differen
     partition = cluster.partition_of("order-1")
     newer = lose_first_history(cluster, first=4, second=12)
     delete_and_compact(cluster, *cluster.hosts[1:])
-    gap = Entry.decode(Store(cluster.hosts[2].engine).entry(partition, Store(newer).last_index(partition)))
+    gap = Entry.decode(NodeStore(cluster.hosts[2].engine).entry(partition, NodeStore(newer).last_index(partition)))
     flip(SimpleNamespace(engine=newer), f"log:{partition}", (gap.first_index - 1).to_bytes(8))
 
     put_in(cluster, newer)
@@ -242,7 +242,7 @@ def test_a_newer_disk_is_kept_although_a_gap_of_its_own_is_corrupt(cluster):
     for number in range(17):
         write(cluster, f"later-{number}")
     delete_and_compact(cluster, *cluster.hosts[1:])
-    entries = map(Entry.decode, Store(newer).scan_entries(partition, 1, Store(newer).last_index(partition)))
+    entries = map(Entry.decode, NodeStore(newer).scan_entries(partition, 1, NodeStore(newer).last_index(partition)))
     gap = max(entries, key=lambda entry: entry.index - entry.first_index)
     flip(SimpleNamespace(engine=newer), f"log:{partition}", gap.index.to_bytes(8))
 
@@ -269,7 +269,7 @@ def test_a_newer_disk_is_kept_although_its_corrupt_end_lies_in_a_gap_of_another_
     for number in range(12):
         write(cluster, f"second-{number}")
     compact_as_before_0_11(cluster, reverted, absent)
-    flip(SimpleNamespace(engine=newer), f"log:{partition}", Store(newer).last_index(partition).to_bytes(8))
+    flip(SimpleNamespace(engine=newer), f"log:{partition}", NodeStore(newer).last_index(partition).to_bytes(8))
 
     put_in(cluster, newer)
 
@@ -277,7 +277,7 @@ def test_a_newer_disk_is_kept_although_its_corrupt_end_lies_in_a_gap_of_another_
 
 
 def test_the_comparison_of_a_billion_unreadable_entries_ends_after_few_fetches():
-    store = Store(MemoryEngine())
+    store = NodeStore(MemoryEngine())
     store.create_partition(1)
     comparison, fetches = LogComparison(store, 1, 10**9), 0
 
@@ -293,8 +293,8 @@ def test_the_comparison_of_a_billion_unreadable_entries_ends_after_few_fetches()
 def test_a_newer_disk_is_kept_although_its_end_lies_in_the_gap_of_an_older_leader(cluster, monkeypatch):
     partition = cluster.partition_of("order-1")
     newer = lose_first_history(cluster, first=4, second=6)
-    end, received = Store(newer).last_index(partition), OutdatedLogs.received
-    gap = [Entry.decode(data) for data in Store(cluster.hosts[2].engine).scan_entries(partition, end, end + 1)]
+    end, received = NodeStore(newer).last_index(partition), OutdatedLogs.received
+    gap = [Entry.decode(data) for data in NodeStore(cluster.hosts[2].engine).scan_entries(partition, end, end + 1)]
 
     def received_as_compacted(self, link, message, data):
         is_in_gap = (message.partition, message.first) == (partition, end)
@@ -374,8 +374,8 @@ def test_a_reverted_node_rejoins_although_the_others_have_compacted_its_last_ent
         it.append("person", b"gone"), it.delete("person"), it.append("kept", b"two")
         it.await_compaction(*it.hosts)
         cluster.turns(WITNESSED_MS)
-        end = Store(snapshot).last_index(PARTITION)
-        assert Store(it.leader.engine).entry(PARTITION, end) != Store(snapshot).entry(PARTITION, end)
+        end = NodeStore(snapshot).last_index(PARTITION)
+        assert NodeStore(it.leader.engine).entry(PARTITION, end) != NodeStore(snapshot).entry(PARTITION, end)
         put_back(reverted, snapshot)
 
         reverted.start()

@@ -28,7 +28,7 @@ from rewind_node.health import reports
 from rewind_node.health.status import status
 from rewind_node.state.write_counts import HISTORY_KEY, accept_as_current
 from rewind_node.storage.base.errors import DataDirectoryInUseError
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 
 @pytest.mark.parametrize("restart", [False, True], ids=["same run", "later run"])
@@ -221,7 +221,7 @@ def test_an_outdated_node_keeps_a_diverged_log(cluster):
     holder, reverted, _ = cluster.hosts
     begin_second_history(cluster)
     reverted.crash()
-    accept_as_current(Store(reverted.engine))
+    accept_as_current(NodeStore(reverted.engine))
     reverted.engine.commit()
     reverted.start(), holder.start()
     cluster.until(lambda: any(repair.diverged for repair in holder.state.repairs.values()))
@@ -309,7 +309,7 @@ def test_an_original_adopts_what_a_witness_that_returns_later_has_seen(cluster):
     late, original, other = cluster.hosts
     go_back(cluster, original)
     late.crash(), other.crash()
-    accept_as_current(Store(original.engine))
+    accept_as_current(NodeStore(original.engine))
     original.engine.commit()
     original.start()
     original.crash()
@@ -354,7 +354,7 @@ def test_a_node_that_has_caught_up_under_an_older_program_is_sound_at_the_next_u
             host.start()
         becomes_well(cluster)
     for host in older:
-        Store(host.engine).put_node_value(SEEDS_KEY, ",".join(cluster.seeds).encode())
+        NodeStore(host.engine).put_node_value(SEEDS_KEY, ",".join(cluster.seeds).encode())
         host.engine.commit()
         host.crash()
     for host in older:

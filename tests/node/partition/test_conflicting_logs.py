@@ -14,7 +14,7 @@ from rewind_node.partition import repair
 from rewind_node.partition.repair import Repair, RepairPhase
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import ReplicaState, Store
+from rewind_node.storage.log.store import NodeStore, ReplicaState
 
 MEMBERS = Membership({ReplicaId(1): Member("n1", voter=True)})
 
@@ -56,7 +56,7 @@ def test_a_corrupt_entry_after_uncommitted_ones_is_repaired(cluster, named, monk
 
 def under_repair(entries, **state):
     """Return a store whose log has lost the body of its last entry, and its repair, which waits for that one."""
-    store = Store(MemoryEngine())
+    store = NodeStore(MemoryEngine())
     store.create_partition(0)
     store.append_entries(0, entries)
     store.put_replica_state(0, replace(ReplicaState(1, 1, 1, 0, MEMBERS.pack(), 0, b"", 0), **state))
@@ -204,7 +204,7 @@ def test_rows_hidden_by_a_corrupt_key_are_truncated_with_the_others(tmp_path):
     data = (tmp_path / "data.mdb").read_bytes()
     assert key + value in data
     (tmp_path / "data.mdb").write_bytes(data.replace(key + value, bytes(8) + value))
-    store = Store(LmdbEngine.open(tmp_path, map_bytes=1 << 22))
+    store = NodeStore(LmdbEngine.open(tmp_path, map_bytes=1 << 22))
     begun = Repair(store, 0, "an entry is damaged")
     while begun.wanted is None:
         begun.work()

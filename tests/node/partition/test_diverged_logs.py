@@ -33,7 +33,7 @@ from rewind_node.placement.leader_transfer import LeaderBalancer
 from rewind_node.placement.withdrawn_logs import WithdrawnLogs
 from rewind_node.state.write_counts import accept_as_current
 from rewind_node.storage.log.prepared import Prepared, Recovery
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ def test_a_holder_that_crashed_before_its_checkpoint_keeps_its_log_and_says_so(c
     holder, _, other = cluster.hosts
     partition = cluster.partition_of("order-1")
     begin_second_history(cluster)
-    before, applied = digests(holder, partition), Store(holder.engine).known_state(partition).applied
+    before, applied = digests(holder, partition), NodeStore(holder.engine).known_state(partition).applied
 
     holder.start()
     index = diverged(cluster, holder, partition)
@@ -75,7 +75,7 @@ def test_a_diverged_replica_stays_stopped_after_a_restart_also_as_the_original(c
     index = diverged(cluster, holder, partition)
     for host in cluster.hosts:
         host.crash()
-    accept_as_current(Store(holder.engine))
+    accept_as_current(NodeStore(holder.engine))
 
     holder.start()
     client = cluster.client()
@@ -104,8 +104,8 @@ def test_a_repair_does_not_overwrite_a_log_that_has_also_diverged(cluster, befor
         holder.state.replicas[partition].quarantine("a read has found it")
     diverged(cluster, holder, partition)
 
-    assert Store(holder.engine).last_index(partition) == len(intact)
-    assert intact[-2] in Store(holder.engine).entry(partition, len(intact))
+    assert NodeStore(holder.engine).last_index(partition) == len(intact)
+    assert intact[-2] in NodeStore(holder.engine).entry(partition, len(intact))
 
 
 @pytest.mark.slow
@@ -128,7 +128,7 @@ def test_a_longer_log_of_the_idle_leaders_own_term_is_kept_and_reported(cluster,
     start_and_elect(cluster, reverted, absent)
     assert digests(reverted, partition) == common
     if is_compacted:
-        store = Store(holder.engine)
+        store = NodeStore(holder.engine)
         *lost, last = map(Entry.decode, store.scan_entries(partition, len(common) + 1, store.last_index(partition)))
         store.replace_entry(partition, as_gap(lost, last.index))
         store.commit()
@@ -305,7 +305,7 @@ class Replaced:
         self._monkeypatch.setattr(Controller, "work", lambda *_: None)
 
     def entry(self, host, index):
-        return Entry.decode(Store(host.engine).entry(self.partition, index))
+        return Entry.decode(NodeStore(host.engine).entry(self.partition, index))
 
     def is_kept(self, wait_ms=7000):
         """Start the holder, and return whether it keeps and reports its log. Otherwise it must delete it."""
@@ -329,7 +329,7 @@ def test_a_replaced_replica_is_kept_if_it_has_diverged_in_a_term_that_the_leader
     replaced.lose_holder(goes_back=goes_back)
     replaced.write("." * 9)
     replaced.replace_holder(compacts=True)
-    end = Store(replaced.holder.engine).last_index(replaced.partition)
+    end = NodeStore(replaced.holder.engine).last_index(replaced.partition)
     gap = replaced.entry(replaced.spare, end)
     assert (gap.first_index < end < gap.index, gap.term) == (True, replaced.entry(replaced.holder, end).term)
 
@@ -344,7 +344,7 @@ def test_a_replaced_replica_that_has_diverged_is_not_repaired_with_the_leaders_g
     replaced.write("." * 11)
     replaced.replace_holder(compacts=True)
     holder, partition = replaced.holder, replaced.partition
-    last = replaced.entry(holder, Store(holder.engine).last_index(partition))
+    last = replaced.entry(holder, NodeStore(holder.engine).last_index(partition))
     gap = replaced.entry(replaced.spare, last.index)
     flip(holder, f"log:{partition}", (gap.first_index + after_gap_start).to_bytes(8))
 
@@ -365,7 +365,7 @@ def test_a_replaced_replica_is_kept_if_a_shorter_history_ends_in_its_gap(replace
     replaced.replace_holder(compacts=False)
     if not is_idle:
         replaced.write(".")
-    end = Store(replaced.spare.engine).last_index(replaced.partition)
+    end = NodeStore(replaced.spare.engine).last_index(replaced.partition)
     gap = replaced.entry(replaced.holder, end)
     assert (gap.index > end, gap.term) == (True, replaced.entry(replaced.spare, end).term)
 
@@ -401,7 +401,7 @@ def test_a_lost_write_does_not_mark_a_replaced_replica_as_diverged(replaced):
     replaced.write("." * 5)
     replaced.replace_holder(compacts=True)
     holder, partition = replaced.holder, replaced.partition
-    gap = replaced.entry(replaced.spare, Store(holder.engine).last_index(partition))
+    gap = replaced.entry(replaced.spare, NodeStore(holder.engine).last_index(partition))
     lost = replaced.entry(holder, gap.first_index - 1)
     stale = Entry.build(lost.kind, lost.term - 1, lost.index, lost.timestamp, bytes(range(16)))
     holder.engine.put(f"log:{partition}", [(lost.index.to_bytes(8), stale.data)])
@@ -471,7 +471,7 @@ def test_a_recovery_counts_the_stored_commit_index_as_applied(cluster):
     holder = cluster.hosts[0]
     partition = cluster.partition_of("order-1")
     begin_second_history(cluster)
-    store = Store(holder.engine)
+    store = NodeStore(holder.engine)
 
     report = read_log_report(store, Prepared(cluster.hosts[2].state.cluster_id, recovery=Recovery()))
 

@@ -8,7 +8,7 @@ from rewind_cluster.entry import Entry, EntryKind
 from rewind_cluster.raft.membership import Membership
 from rewind_node.partition.repair import Repair
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import ReplicaState, Store
+from rewind_node.storage.log.store import NodeStore, ReplicaState
 
 PLACES = {
     "single entries": [(3, 12), (6, 15), (9, 18)],
@@ -42,7 +42,7 @@ def test_replicas_that_are_all_corrupt_repair_each_other(cluster, places):
 
 
 def test_an_entry_of_another_history_is_not_taken_from_a_replica_that_does_not_lead():
-    entries, store = chain(*[EntryKind.NOOP] * 4), Store(MemoryEngine())
+    entries, store = chain(*[EntryKind.NOOP] * 4), NodeStore(MemoryEngine())
     store.create_partition(0)
     store.append_entries(0, entries)
     store.put_replica_state(0, ReplicaState(1, 1, membership=Membership({}).pack()))

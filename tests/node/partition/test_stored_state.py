@@ -11,13 +11,13 @@ from rewind_node.core.replicas import create_replica
 from rewind_node.network.clients import Outbox
 from rewind_node.partition.control_partition import ControlPartition
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 LEADER, OWN = ReplicaId(1), ReplicaId(2)
 FOUNDERS = Membership({ReplicaId(number): Member(f"node-{number}", voter=True) for number in (1, 2, 3)})
 
 
-def start(store: Store) -> ControlPartition:
+def start(store: NodeStore) -> ControlPartition:
     node = SimpleNamespace(store=store, options=RaftOptions(), pick=min, now_us=0, outbox=Outbox({}))
     return ControlPartition(node, None)  # Nothing is applied here, so it needs no map.
 
@@ -41,7 +41,7 @@ def change(term: int, index: int, learner: str) -> Entry:
 
 
 def test_a_membership_that_takes_the_place_of_another_in_the_log_is_stored() -> None:
-    store = Store(MemoryEngine())
+    store = NodeStore(MemoryEngine())
     create_replica(store, CONTROL, OWN, FOUNDERS)
     replica = start(store)
     take(replica, 1, change(1, 1, "node-lost"))

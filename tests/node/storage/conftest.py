@@ -7,7 +7,7 @@ import pytest
 from node_storage.engines import SMALL_MAP_BYTES, LmdbMachine, Machine, MemoryMachine
 
 from rewind_node.storage.base.tables import Tables
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 
 @pytest.fixture(params=["memory", "lmdb"])
@@ -25,8 +25,8 @@ def engine(machine: Machine) -> Tables:
 
 
 @pytest.fixture
-def store(machine: Machine) -> Store:
-    store = Store(machine.engine)
+def store(machine: Machine) -> NodeStore:
+    store = NodeStore(machine.engine)
     store.create_partition(1)
     store.commit()
     return store

@@ -26,7 +26,7 @@ from rewind_node.partition.reads import range_reader
 from rewind_node.partition.reads.range_reader import Limits, RangeReader
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 SEEDS = range(scaled(3))
 STREAMS = [letter + digit for letter in "ab" for digit in "123456"]
@@ -128,7 +128,7 @@ class Partition:
 
     def rebuild(self):
         """Rebuild the index from the log, as a restore, a repair and a new replica do."""
-        self.store = Store(MemoryEngine())
+        self.store = NodeStore(MemoryEngine())
         self.store.raise_format(feature_levels.COMPACT_ROWS - 1)
         self.store.create_partition(1)
         self.store.append_entries(1, self.log)

@@ -26,7 +26,7 @@ from rewind_cluster.backups.urls import open_repository
 from rewind_cluster.feature_levels import COMPACT_ROWS
 from rewind_node.cli import execute
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 from rewind_node.tools.local.local_cluster import readiness_problem
 
 pytestmark = pytest.mark.processes
@@ -158,7 +158,7 @@ def test_erased_fields_leave_all_files_backups_and_copies_and_the_other_values_s
         program = [sys.executable, "-m", "rewind_node", "restore", repository, "--json", "--data-dir", tmp_path / name]
         report = json.loads(subprocess.check_output([*program, *options]))
         with closing(LmdbEngine.open(tmp_path / name / "shard-0")) as engine:
-            return report, Store(engine).format
+            return report, NodeStore(engine).format
 
     with rewind.connect(cluster.url, timeout=60) as store:
         store.append("order", event)

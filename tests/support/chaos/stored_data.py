@@ -16,7 +16,7 @@ from rewind_cluster.errors import DamagedError
 from rewind_node.partition.applied.group_table import GroupTable
 from rewind_node.storage.base.errors import StorageFailedError
 from rewind_node.storage.data_directory import DataDirectory
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 from rewind_node.tools.local.local_cluster import PROGRAM
 
 READ_PAST_CORRUPTION = "see the lines of the kind `damage`"  # The logs then list that corruption.
@@ -61,13 +61,13 @@ def read_stored_data(node: ChaosNode, entries: UncompactedLogs) -> StoredData:
     return holding
 
 
-def _log(store: Store, partition: int, name: str, entries: UncompactedLogs) -> StoredLog:
+def _log(store: NodeStore, partition: int, name: str, entries: UncompactedLogs) -> StoredLog:
     log = log_of_store(store, partition, name, originals=entries.originals)
     log.groups = views_of(GroupTable(store.groups(partition))) if partition else None
     return log
 
 
-def _readable_entries(store: Store, partition: int) -> list[Entry]:
+def _readable_entries(store: NodeStore, partition: int) -> list[Entry]:
     """Return a log's entries as they are stored, up to the first corrupt one, which `log_of_store` reports."""
     rows: list[Entry] = []
     with suppress(DamagedError):

@@ -12,7 +12,7 @@ from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.deletion.entry_compaction import merge_gaps, reduce_events, remove_events
 from rewind_node.storage.base import layout
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import PositionRow, Store
+from rewind_node.storage.log.store import NodeStore, PositionRow
 
 STREAMS = ["a-1", "bé", "a-" + "x" * 40, "a-truncated", "b-erased"]
 SIZES = (0, 5, 300) * 9 + (5000, 20_000)
@@ -41,7 +41,7 @@ class StoredLog:
         splits: tuple[bool, ...] = (False, False, True),
     ) -> None:
         self.chance, self._sizes, self._splits = random.Random(seed), sizes, splits
-        self.store = Store(MemoryEngine())
+        self.store = NodeStore(MemoryEngine())
         self.store.raise_format(COMPACT_ROWS if seed % 2 else DELETION)
         self.store.set_compression(is_on=seed % 2 == 1)
         self.store.create_partition(1)

@@ -21,7 +21,7 @@ from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.group_messages import Backlog
 from rewind_cluster.records import RecordBatch, RecordKind, iterate_body, unpack_marking, unpack_run
 from rewind_node.partition.applied.group_table import GroupTable
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 # A position whose event went to a sibling in a split is an append to this stream, which no client can write or read.
 SIBLING = ""
@@ -97,7 +97,7 @@ class StoredLog:
 
 
 def log_of_store(
-    store: Store,
+    store: NodeStore,
     partition: int,
     node: str,
     committed: int | None = None,

@@ -22,7 +22,7 @@ from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.snapshots import Snapshot
 from rewind_node.storage.base.tables import Tables
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 BROKEN_LOG = "compacted log differs"
 LIVE_DATA_LOST = "compaction lost live data"
@@ -69,7 +69,7 @@ class Deleted:
     fields: dict[EventKey, set[str]] = field(default_factory=dict)
 
 
-class RecordingStore(Store):
+class RecordingStore(NodeStore):
     """A store that adds the entries that it gets to the uncompacted logs."""
 
     def __init__(self, engine: Tables, logs: UncompactedLogs) -> None:
@@ -90,7 +90,7 @@ class UncompactedLogs:
         self._by_index: defaultdict[int, list[Entry]] = defaultdict(list)
         self._deleted: dict[bytes, tuple[list[Entry], Deleted]] = {}
         self._valid: set[bytes] = set()  # These compacted entries have passed the check.
-        self._references: dict[int, tuple[EventIndex, Store, bytes]] = {}  # by partition, with the last digest
+        self._references: dict[int, tuple[EventIndex, NodeStore, bytes]] = {}  # by partition, with the last digest
         self._states: dict[bytes, tuple[Snapshot, Versions]] = {}  # by the digest of the last entry
         self._children: dict[int, UncompactedLogs] = {}
 
@@ -139,7 +139,7 @@ class UncompactedLogs:
                     found.append(deleted)
         return found
 
-    def check_log(self, store: Store, partition: int, compacted: int) -> Iterator[Problem]:
+    def check_log(self, store: NodeStore, partition: int, compacted: int) -> Iterator[Problem]:
         """Yield the ways in which a stored log is not a valid compaction up to the snapshot at `compacted`."""
         index, digest = 1, NO_DIGEST
         entries = [Entry.decode(data) for data in list(store.scan_entries(partition, 1, store.last_index(partition)))]
@@ -200,7 +200,7 @@ class UncompactedLogs:
         """Apply an uncompacted log. If it continues the partition's previous one, only the rest is applied."""
         reference, store, digest = self._references.get(partition, (None, None, None))
         if reference is None or reference.applied > len(history) or history[reference.applied - 1].digest != digest:
-            store = Store(MemoryEngine())
+            store = NodeStore(MemoryEngine())
             store.create_partition(partition)
             reference = EventIndex(partition, store, 0)
         rest = history[reference.applied :]

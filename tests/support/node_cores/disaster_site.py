@@ -10,7 +10,7 @@ from rewind_node.formation.preparation import find_damage, prepare_recovery
 from rewind_node.health.readiness import reasons_not_ready
 from rewind_node.health.status import status
 from rewind_node.storage.log.prepared import Recovery, Restore, put_restore
-from rewind_node.storage.log.store import ReplicaState, Store
+from rewind_node.storage.log.store import NodeStore, ReplicaState
 
 
 class Site:
@@ -57,7 +57,7 @@ class Site:
 
     def recover(self, *hosts, verify=False, **options):
         for host in hosts or self.hosts:
-            store = Store(host.engine)
+            store = NodeStore(host.engine)
             prepare_recovery(store, self.old_id, Recovery(**options, damaged=find_damage(store) if verify else {}))
 
     def back_up(self):
@@ -73,7 +73,7 @@ class Site:
         """Write a backup's logs to a stopped host. The node builds their indexes when it starts."""
         ancestors, logs = backup
         until = until or max(entries[-1].last_timestamp for entries in logs.values())
-        store = Store(host.engine)
+        store = NodeStore(host.engine)
         put_restore(store, self.old_id, Restore(len(logs) - 1, ancestors, until, finished))
         for partition in logs if only is None else {CONTROL, *only}:
             store.create_partition(partition)

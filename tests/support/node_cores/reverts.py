@@ -15,7 +15,7 @@ from rewind_node.partition.deletion import compaction
 from rewind_node.partition.deletion.entry_compaction import as_gap
 from rewind_node.state.write_counts import Outdated
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 WITNESSED_MS = 2200  # By then the other nodes have stored a write count, and each replica its commit index.
 DISCARD_MS = 8000  # longer than the wait before a discard
@@ -72,7 +72,7 @@ def compact_as_before_0_11(cluster: Cluster, *hosts: Host) -> None:
 
 def digests(host: Host, partition: int) -> list[bytes]:
     """Return the digests of a stored log."""
-    store = Store(host.engine)
+    store = NodeStore(host.engine)
     return [Entry.decode(data).digest for data in store.scan_entries(partition, 1, store.last_index(partition))]
 
 

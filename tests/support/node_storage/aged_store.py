@@ -21,7 +21,7 @@ from rewind_node.storage.index.merge_scheduler import MERGED_AT_ONCE
 from rewind_node.storage.index.segment_catalogue import Catalogue
 from rewind_node.storage.index.segments import Segment
 from rewind_node.storage.index.stream_blocks import StreamFilter
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 CONTEXT = 1
 CHECKPOINT_ROWS = 16 * 1024  # the rows of the smallest segments
@@ -36,7 +36,7 @@ class AgedNode:
         self.host = Cluster(1, partitions, factor=1).start().hosts[0]
         self.host.crash()
         with closing(on_disk(self.host.engine, path)) as engine:
-            store = Store(engine)
+            store = NodeStore(engine)
             writers = [_write_log(store, CONTROL, terms, terms, b"")]
             for partition in range(1, partitions + 1):
                 applied = store.last_index(partition) + entries
@@ -57,7 +57,7 @@ class AgedNode:
             return waits
 
 
-def _write_log(store: Store, partition: int, count: int, terms: int, body: bytes) -> Iterator[None]:
+def _write_log(store: NodeStore, partition: int, count: int, terms: int, body: bytes) -> Iterator[None]:
     """Continue a log and its last term, and pause after each step."""
     first = last = Entry.decode(store.entry(partition, store.last_index(partition)))
     for step in range(STEPS):
@@ -71,7 +71,7 @@ def _write_log(store: Store, partition: int, count: int, terms: int, body: bytes
     store.put_replica_state(partition, replace(store.known_state(partition), term=last.term, applied=last.index))
 
 
-def _write_index(store: Store, partition: int, rows: int, applied: int) -> Iterator[None]:
+def _write_index(store: NodeStore, partition: int, rows: int, applied: int) -> Iterator[None]:
     """Write the segments that merges leave of so many rows, and pause after each step."""
     catalogue, segments = Catalogue(partition, store.engine, store.known_state(partition).applied), []
     written = steps = 0

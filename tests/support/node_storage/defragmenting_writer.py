@@ -13,7 +13,7 @@ from rewind_node.storage.base import layout
 from rewind_node.storage.base.layout import MarkRow, ReplicaState
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.engine import defrag
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 PARTITION = 1
 MARKS = 5
@@ -38,7 +38,7 @@ def mark_of(number: int) -> MarkRow:
     return MarkRow(1, f"mark-{number % MARKS}", number)
 
 
-def commit_next(store: Store) -> int:
+def commit_next(store: NodeStore) -> int:
     """Make the next commit, and print and return its number."""
     number = store.last_index(PARTITION) + 1
     store.append_entries(PARTITION, [entry_of(number)])

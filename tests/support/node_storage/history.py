@@ -19,7 +19,7 @@ from rewind_cluster.records import NO_SESSION, RecordBatch, RecordKind, pack_rec
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.snapshots import pack_snapshot
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 START_US = 1_790_000_000_000_000
 STREAMS = [f"order-{number}" for number in range(12)]
@@ -103,7 +103,7 @@ class History:
 
     def applied(self, partition):
         """Return the state of a replica that has applied a log."""
-        store = Store(MemoryEngine())
+        store = NodeStore(MemoryEngine())
         store.create_partition(partition)
         store.append_entries(partition, self.logs[partition])
         index = EventIndex(partition, store, 0)
@@ -162,7 +162,7 @@ class History:
             assert list(store.scan_entries(partition, 1, store.last_index(partition))) == [each.data for each in log]
             assert store.known_state(partition).applied == len(log)
             if partition:
-                reference = EventIndex(partition, Store(MemoryEngine()), 0)
+                reference = EventIndex(partition, NodeStore(MemoryEngine()), 0)
                 for entry in log:
                     reference.apply(entry)
                 assert _contents(EventIndex(partition, store, len(log))) == _contents(reference)

@@ -4,12 +4,12 @@ from collections.abc import Mapping, Sequence
 
 from rewind_node.storage.index.segment_tree import StreamSegments
 from rewind_node.storage.index.stream_blocks import ROW
-from rewind_node.storage.log.store import Store, StreamRow
+from rewind_node.storage.log.store import NodeStore, StreamRow
 
 Rows = Mapping[str, Sequence[StreamRow]]
 
 
-def segments_of(store: Store, applied: int = 0, partition: int = 1) -> StreamSegments:
+def segments_of(store: NodeStore, applied: int = 0, partition: int = 1) -> StreamSegments:
     """Return a partition's segments as loaded at startup, for the applied index `applied`."""
     return StreamSegments(partition, store, applied)
 

@@ -16,7 +16,7 @@ from rewind_node.partition.deletion.compaction import Compaction
 from rewind_node.partition.indexes.stream_index import StreamIndex
 from rewind_node.partition.repair import Repair
 from rewind_node.partition.replica import Replica
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 
 def _plant(name: str, where: Callable[..., Any] | property, old: str, new: str) -> Plant:
@@ -98,7 +98,7 @@ IN_MODEL = (
         "return gap.trimmed(first, log.entry(first - 1).digest)",
         "return gap",
     ),
-    _plant("covered indexes not counted", Store.rewrite_entries, "self._set_counted_end(partition, end)", "pass"),
+    _plant("covered indexes not counted", NodeStore.rewrite_entries, "self._set_counted_end(partition, end)", "pass"),
 )
 
 ON_FULL_DISKS = _plant(

@@ -39,7 +39,7 @@ from rewind_node.storage.base.disk_reserve import UNLIMITED, DiskSpace
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.index import merge_scheduler
 from rewind_node.storage.log.compaction_progress import PassId, put_progress, read_progress
-from rewind_node.storage.log.store import ReplicaState, Store
+from rewind_node.storage.log.store import NodeStore, ReplicaState
 
 PARTITION = 1
 CONTEXTS = (1, 2)  # Only the first has retention.
@@ -74,7 +74,7 @@ class Author:
 
     def __init__(self, random: Random) -> None:
         self.entries: list[Entry] = []
-        self.store = Store(MemoryEngine())
+        self.store = NodeStore(MemoryEngine())
         self.store.create_partition(PARTITION)
         self.index = EventIndex(PARTITION, self.store, 0)
         self._random = random
@@ -189,7 +189,7 @@ class View(NamedTuple):
     ranges: dict[tuple[int, bool], Any]
 
 
-def view(store: Store, index: EventIndex, reader: RangeReader) -> View:
+def view(store: NodeStore, index: EventIndex, reader: RangeReader) -> View:
     """Return what readers get from a replica, event by event, in both directions."""
     streams, ranges = {}, {}
     for context in CONTEXTS:

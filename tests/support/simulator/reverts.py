@@ -14,7 +14,7 @@ from typing import Any
 
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 from simulator.clients.workload import Workload
 from simulator.faults.kinds import heal_all
 from simulator.faults.tolerance import is_majority_without
@@ -97,7 +97,7 @@ def check_second_history(world: World, workload: Workload, readers: Readers) -> 
 def _digest_at(host: Host, partition: int, index: int) -> bytes | None:
     try:
         with host.engine.cache.blocking():
-            entry = Entry.decode(Store(host.engine).entry(partition, index))
+            entry = Entry.decode(NodeStore(host.engine).entry(partition, index))
     except DamagedError, KeyError:  # A disk that was emptied has no such table.
         return None
     return host.world.uncompacted.history(entry.digest, index)[0].digest

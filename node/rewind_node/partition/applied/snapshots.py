@@ -20,7 +20,7 @@ from rewind_cluster.records import RecordKind, iterate_body, pack_record, unpack
 from rewind_cluster.wire import convert_payload
 from rewind_node.partition.applied.pending_deletions import Gone, PendingDeletions
 from rewind_node.storage.base.layout import GroupRow, MarkRow, SessionRun, SnapshotRow
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 PART_BYTES = 1024 * 1024  # the usual limit of an entry, because replication moves whole entries
 INCOMPLETE = "this replica is catching up on a compacted log; ask another node"
@@ -74,7 +74,9 @@ def unpack_part(payload: Sequence[Any]) -> SnapshotPart:
         raise DamagedError(f"a snapshot record cannot be read: {error}") from error
 
 
-def read_snapshot(store: Store, partition: int, first: int, last: int, expected: Snapshot | None = None) -> Snapshot:
+def read_snapshot(
+    store: NodeStore, partition: int, first: int, last: int, expected: Snapshot | None = None
+) -> Snapshot:
     """Return the snapshot in the stored entries `first` to `last`, or raise `DamagedError`.
 
     If its bytes are those of `expected`, return that very object, because decoding costs far more than packing.
@@ -106,7 +108,7 @@ class SnapshotState:
     `checkpointed` is `row` as of the last checkpoint. `is_complete` is a plain attribute, because each read needs it.
     """
 
-    def __init__(self, store: Store, partition: int) -> None:
+    def __init__(self, store: NodeStore, partition: int) -> None:
         self._store = store
         self._partition = partition
         self.row = self.checkpointed = store.snapshot_row(partition)

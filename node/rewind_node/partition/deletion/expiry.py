@@ -12,7 +12,7 @@ from rewind_cluster.deletion.records import LowWatermark
 from rewind_cluster.errors import DamagedError
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.reads.range_reader import RangeReader
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 
 def due_position(index: EventIndex, ranges: RangeReader, retention: Retention, time_us: int) -> int:
@@ -26,7 +26,7 @@ def due_position(index: EventIndex, ranges: RangeReader, retention: Retention, t
     return due
 
 
-def watermark_up_to(index: EventIndex, store: Store, context: int, position: int) -> LowWatermark | None:
+def watermark_up_to(index: EventIndex, store: NodeStore, context: int, position: int) -> LowWatermark | None:
     """Return the watermark for the entries that lie wholly at or below `position`, or None if it would not advance."""
     expired = index.deletions.watermark(context).position
     while position > expired:

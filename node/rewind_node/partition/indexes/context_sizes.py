@@ -23,7 +23,7 @@ from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.damaged_keys import scan_verified
 from rewind_node.storage.base.formats import CONTEXT_USAGE_FORMAT
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 SLICE_ENTRIES, SLICE_BYTES = 256, 256 * 1024  # Verifying this much takes about a millisecond.
 _SUMMARY = Struct(">QQQQ")
@@ -32,7 +32,7 @@ _SUMMARY = Struct(">QQQQ")
 class ContextSizes:
     """One replica's count. Applying an entry adds its size to `added`, which is collected on demand."""
 
-    def __init__(self, partition: int, store: Store, applied: int) -> None:
+    def __init__(self, partition: int, store: NodeStore, applied: int) -> None:
         self.added: defaultdict[int, int] = defaultdict(int)
         self._bytes: defaultdict[int, int] = defaultdict(int)
         self._recent: defaultdict[int, int] = defaultdict(int)  # the part of `bytes` since the last checkpoint began

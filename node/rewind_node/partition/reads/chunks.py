@@ -17,7 +17,7 @@ from rewind_node.partition.indexes.stream_cache import CACHED_STREAM_BYTES_MAX
 from rewind_node.partition.reads.stream_reader import SHORT_CHUNK_PARTS_MIN, Chunk, StoredRuns, StreamReader, read_parts
 from rewind_node.storage.base.errors import NotCachedError
 from rewind_node.storage.base.layout import STREAMS
-from rewind_node.storage.log.store import Store, StreamRow
+from rewind_node.storage.log.store import NodeStore, StreamRow
 
 PART_BYTES_MAX = 1024 * 1024  # Each piece costs the node a read of the whole part, so smaller pieces would be slow.
 
@@ -62,7 +62,7 @@ def trim_chunk(chunk: Chunk, after: int | None, *, reverse: bool) -> Chunk:
     )
 )
 def packed_chunk(
-    store: Store,
+    store: NodeStore,
     index: EventIndex,
     context: int,
     stream: str,

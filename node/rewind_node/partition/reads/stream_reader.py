@@ -41,7 +41,7 @@ from rewind_node.storage.base.errors import NotCachedError
 from rewind_node.storage.base.layout import U64, log_table
 from rewind_node.storage.base.page_cache import Lookup
 from rewind_node.storage.log.log_pieces import PIECE_BYTES
-from rewind_node.storage.log.store import Store, StreamRow
+from rewind_node.storage.log.store import NodeStore, StreamRow
 
 OPEN_RUNS_MAX = 8
 SHORT_CHUNK_PARTS_MIN = 64  # With fewer parts before a miss of the page cache, a read prefers to wait for the rest.
@@ -139,7 +139,7 @@ class StoredRuns:
         self._partial: tuple[int, PartialEntry] | None = None  # the last one opened, with its index
 
     # Short form: `read_parts` in `fast/parts.pxi`.
-    def part(self, store: Store, partition: int, stream: str, row: StreamRow) -> ChunkRow:
+    def part(self, store: NodeStore, partition: int, stream: str, row: StreamRow) -> ChunkRow:
         """Return the append that an index row leads to, verified. It lacks any events that compaction has removed."""
         first_version, event_count, index, offset, length = row
         runs, key = self._runs, (index, offset)
@@ -169,7 +169,7 @@ class StoredRuns:
 @native_implementation(ChunkRow, STREAM_BYTES_MAX, VERSION_MAX, PIECE_BYTES, log_table, U64.pack, open_frame)
 def read_parts(
     runs: StoredRuns,
-    store: Store,
+    store: NodeStore,
     partition: int,
     stream: str,
     rows: Iterator[tuple[StreamRow, int]],
@@ -240,7 +240,7 @@ class EventsDeletedError(ClusterError):
 class StreamReader:
     """Reads of one data partition's applied state."""
 
-    def __init__(self, store: Store, index: EventIndex) -> None:
+    def __init__(self, store: NodeStore, index: EventIndex) -> None:
         self._store = store
         self._index = index
         self._partition = index.partition

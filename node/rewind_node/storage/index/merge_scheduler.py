@@ -46,7 +46,7 @@ from rewind_node.storage.base.damaged_keys import delete_index_range
 from rewind_node.storage.base.tables import are_cached
 from rewind_node.storage.index.segment_catalogue import Catalogue
 from rewind_node.storage.index.segments import FILTER_BYTES_PER_COST, Merge, Prune, Segment, stored_bytes
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 # So many segments of one level are merged. A row is then rewritten once for each power of eight, and looking up a new
 # stream checks the filters of about four segments per level.
@@ -73,7 +73,7 @@ class MergeScheduler:
 
     def __init__(
         self,
-        store: Store,
+        store: NodeStore,
         catalogue: Catalogue,
         pruning: Callable[[int], Prune | None],
         deleted_events: Mapping[int, int],

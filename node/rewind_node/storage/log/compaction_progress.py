@@ -9,7 +9,7 @@ import msgspec
 
 from rewind_node.storage.base.layout import NODE
 from rewind_node.storage.log.node_records import delete_records, may_hide_rows, put_record, read_record
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 KEY_PREFIX = "compaction:"
 
@@ -23,23 +23,23 @@ class PassId(msgspec.Struct, frozen=True, array_like=True):
     compacted: int
 
 
-def read_progress(store: Store, pass_id: PassId) -> int:
+def read_progress(store: NodeStore, pass_id: PassId) -> int:
     """Return the index of the first entry that a pass has yet to read, or 0 if it must start over."""
     row = read_record(store, _key(pass_id.partition), tuple[PassId, int])
     return row[1] if row is not None and row[0] == pass_id and store.engine.has_version_mark else 0
 
 
-def put_progress(store: Store, pass_id: PassId, next_index: int) -> None:
+def put_progress(store: NodeStore, pass_id: PassId, next_index: int) -> None:
     """Store the progress of a pass; the caller commits."""
     put_record(store, _key(pass_id.partition), (pass_id, next_index))
 
 
-def delete_progress(store: Store, partition: int) -> None:
+def delete_progress(store: NodeStore, partition: int) -> None:
     """Make the next pass of a partition start over; the caller commits. Raises `DamagedError`."""
     store.engine.delete(NODE, [_key(partition).encode()])
 
 
-def delete_progress_after_rollback(store: Store) -> None:
+def delete_progress_after_rollback(store: NodeStore) -> None:
     """Delete all rows if an older version has run since they were written. A node calls this at its start."""
     if not store.engine.has_version_mark and not may_hide_rows(store):
         delete_records(store, KEY_PREFIX)

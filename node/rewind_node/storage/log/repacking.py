@@ -17,7 +17,7 @@ from rewind_cluster.entry import Entry
 from rewind_node.storage.base.layout import PIECES, U64, log_table
 from rewind_node.storage.base.tables import TableRange
 from rewind_node.storage.log.log_pieces import KEY, PIECE_BYTES
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 RANGE_BYTES = 2 << 20  # Changes within about so much of a table are judged together, while their pages are in memory.
 WASTE_PAGES_MIN = 4  # Repacking itself leaves about three pages partly empty, at the ends of its range.
@@ -51,7 +51,7 @@ class _Table(NamedTuple):
 class RepackingPlanner:
     """The rewrites of one log, and the ranges of rows that should be repacked after them."""
 
-    def __init__(self, store: Store, partition: int) -> None:
+    def __init__(self, store: NodeStore, partition: int) -> None:
         self._store = store
         self._partition = partition
         self._log = _Table(log_table(partition), U64.pack)

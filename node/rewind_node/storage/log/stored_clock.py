@@ -9,7 +9,7 @@ from rewind_cluster.clock import COUNTER_BITS
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base import layout
 from rewind_node.storage.log.node_records import may_hide_rows
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 CLOCK_KEY = "clock"
 # The bound is set 200 ms ahead of the clock, so most commits need not write it. Any restart takes longer than that.
@@ -19,7 +19,7 @@ MARGIN = 200_000 << COUNTER_BITS
 class StoredClock:
     """The bound on disk (`durable`), and the highest timestamp that it must reach (`required`)."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: NodeStore) -> None:
         self._store = store
         loaded = _load(store)
         self.was_corrupt = loaded is None
@@ -45,7 +45,7 @@ class StoredClock:
         self.durable = self._written
 
 
-def _load(store: Store) -> int | None:
+def _load(store: NodeStore) -> int | None:
     """Return the stored bound, 0 for a node that has never stored one, or None if it is corrupt."""
     try:
         stored = store.node_value(CLOCK_KEY)

@@ -30,7 +30,7 @@ from rewind_cluster.tags import join_tags
 from rewind_node.partition.applied.applying import CHECKPOINT_ROWS, EventIndex
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.index.merge_scheduler import MERGED_AT_ONCE
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 from stores.large.events import content
 from stores.large.filling import COMMIT_EVENTS, CONTEXT, bootstrap, copy_database
 from stores.rewind_servers import PARTITIONS
@@ -110,7 +110,7 @@ def ticks_of(events: int) -> Iterator[list[Append]]:
 class _Writer:
     """The log and the indexes of one replica, with `entry_events` appends in each entry."""
 
-    def __init__(self, store: Store, partition: int, entry_events: int) -> None:
+    def __init__(self, store: NodeStore, partition: int, entry_events: int) -> None:
         self._store, self._partition, self._entry_events = store, partition, entry_events
         self._index = EventIndex(partition, store, store.known_state(partition).applied, PARTITIONS)
         entries = [*map(Entry.decode, store.scan_entries(partition, 1, store.last_index(partition)))]
@@ -157,7 +157,7 @@ class _Writer:
         store.engine.commit_without_journal()
 
 
-def write_events(store: Store, events: int, entry_events: int) -> Filled:
+def write_events(store: NodeStore, events: int, entry_events: int) -> Filled:
     """Write at least so many events, with `entry_events` in each entry."""
     writers = {number: _Writer(store, number, entry_events) for number in range(1, PARTITIONS + 1)}
     for marked in MARKED:
@@ -183,7 +183,7 @@ def fill(directory: Path, port_base: int, events: int, entry_events: int) -> Fil
     """Create the data directories of three nodes that all have the events."""
     first, *others = bootstrap(directory, port_base, "")
     with closing(LmdbEngine.open(first)) as engine:
-        filled = write_events(Store(engine), events, entry_events)
+        filled = write_events(NodeStore(engine), events, entry_events)
     for other in others:
         copy_database(first, other)
     return filled

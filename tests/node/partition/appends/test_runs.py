@@ -8,7 +8,7 @@ from rewind_cluster.batches import BATCH_BYTES_MAX, AppendRun, pack_runs
 from rewind_cluster.columns import Events, pack_events, unpack_events
 from rewind_cluster.names import APPEND_BYTES_MAX, APPEND_EVENTS_MAX, MESSAGE_BYTES_MAX
 from rewind_cluster.protocol.client_messages import SESSION_WINDOW, AppendsDone, Code, Refused
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 STREAM = "{run}"
 
@@ -177,8 +177,8 @@ def test_a_run_that_is_appended_again_elsewhere_is_not_opened_for_each_append(cl
     first = answers(client, 500)
     other = cluster.client("other")
     opened = []
-    for read in Store.entry_or_record, Store.entry:
-        monkeypatch.setattr(Store, read.__name__, lambda *a, read=read: (opened.append(read.__name__), read(*a))[1])
+    for read in NodeStore.entry_or_record, NodeStore.entry:
+        monkeypatch.setattr(NodeStore, read.__name__, lambda *a, read=read: (opened.append(read.__name__), read(*a))[1])
 
     send(other, leader, partition, [run_of(1, appends)])
 

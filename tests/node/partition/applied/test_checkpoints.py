@@ -7,7 +7,7 @@ from rewind_node.partition.applied.applying import CHECKPOINT_ROWS_MIN, SLICE_RO
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.index.merge_scheduler import MERGED_AT_ONCE
 from rewind_node.storage.index.segment_catalogue import Catalogue
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 MANY_PARTITIONS = 1_000  # of one node: then each one's checkpoints are as small as they get
 IDLE_TURNS_MAX = 20_000
@@ -18,7 +18,7 @@ class Load:
 
     def __init__(self) -> None:
         self.engine = MemoryEngine()
-        store = Store(self.engine)
+        store = NodeStore(self.engine)
         store.create_partition(1)
         self.index = EventIndex(1, store, 0, MANY_PARTITIONS)
         self.rows = 0

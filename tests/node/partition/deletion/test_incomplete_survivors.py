@@ -9,7 +9,7 @@ from planted.compaction_scripts import lab as make_lab
 from rewind_node.formation.log_report import read_log_report
 from rewind_node.formation.preparation import prepare_recovery
 from rewind_node.storage.log.prepared import Recovery, read_prepared
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 from rewind_node.tools import recover as command
 
 
@@ -22,7 +22,7 @@ def lab(make_cluster):
 def test_a_survivor_that_was_catching_up_keeps_the_events_that_it_had_before(lab, tmp_path):
     lab.compact_without_follower()
     survivor, first_part = lab.follower, lab.replica(lab.leader).index.snapshots.row.first
-    had = Store(survivor.engine).last_index(PARTITION)
+    had = NodeStore(survivor.engine).last_index(PARTITION)
     lab.restart(survivor, up_to(first_part))
     lab.until(lambda: lab.replica(survivor).applied == first_part)
     old_id = survivor.state.cluster_id
@@ -30,7 +30,7 @@ def test_a_survivor_that_was_catching_up_keeps_the_events_that_it_had_before(lab
     for host in lab.hosts:
         host.crash()
 
-    store = Store(survivor.engine)
+    store = NodeStore(survivor.engine)
     prepare_recovery(store, old_id, Recovery(lost=(lab.leader.name, lab.other.name), accept_loss=(PARTITION,)))
     report, options = read_log_report(store, read_prepared(store)), SimpleNamespace(name="", data_dir=tmp_path)
     advice = "\n".join(command._advice(command._document(store, options, report), report, options))

@@ -27,7 +27,7 @@ from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.groups.group_requests import GroupRequestHandler
 from rewind_node.storage.base.layout import CONTEXT_KEY, group_key, pack_group
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 STREAM = "{all}a"
 LEASE_TURNS = GROUP_LEASE_US // 1000
@@ -464,7 +464,7 @@ def settlement(epoch, *settled):
 
 @pytest.mark.parametrize("applied", [0, 5])
 def test_a_claim_that_is_unapplied_after_an_election_is_not_treated_as_ended(applied):
-    index, outbox, client = EventIndex(1, Store(MemoryEngine()), 0), Outbox({}), Client(b"route", "test", 0)
+    index, outbox, client = EventIndex(1, NodeStore(MemoryEngine()), 0), Outbox({}), Client(b"route", "test", 0)
     if applied:
         record = pack_operation(Claim(CONTEXT, GROUP, b"m" * 16, 0, 5, 0))
         index.groups.apply(applied, unpack_record(record).payload, lambda _: EVENTS)
@@ -482,7 +482,7 @@ def test_a_claim_that_is_unapplied_after_an_election_is_not_treated_as_ended(app
 
 @pytest.mark.parametrize(("inherited", "is_claimed", "answers"), [(7, False, 1), (7, True, 0), (8, False, 0)])
 def test_no_lease_is_renewed_while_another_claim_may_be_in_the_log(inherited, is_claimed, answers):
-    index, outbox, client = EventIndex(1, Store(MemoryEngine()), 0), Outbox({}), Client(b"route", "test", 0)
+    index, outbox, client = EventIndex(1, NodeStore(MemoryEngine()), 0), Outbox({}), Client(b"route", "test", 0)
     record = pack_operation(Claim(CONTEXT, GROUP, b"m" * 16, 0, 5, 0))
     index.groups.apply(7, unpack_record(record).payload, lambda _: EVENTS)
     index.applied, now_us = 7, 0
@@ -497,7 +497,7 @@ def test_no_lease_is_renewed_while_another_claim_may_be_in_the_log(inherited, is
 
 
 def test_a_settlement_of_an_unapplied_claim_counts_as_a_heartbeat():
-    index, client = EventIndex(1, Store(MemoryEngine()), 0), Client(b"route", "test", 0)
+    index, client = EventIndex(1, NodeStore(MemoryEngine()), 0), Client(b"route", "test", 0)
     now_us = 0
     desk = GroupRequestHandler(index, Outbox({}), lambda: None, lambda: now_us, 7)
     now_us = GROUP_LEASE_US // 2

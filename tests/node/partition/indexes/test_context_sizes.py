@@ -11,7 +11,7 @@ from rewind_node.partition.indexes.context_sizes import ContextSizes
 from rewind_node.partition.repair import Repair
 from rewind_node.storage.base import layout
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import ReplicaState, Store
+from rewind_node.storage.log.store import NodeStore, ReplicaState
 
 ENTRIES = [Entry.build(RECORDS, 1, index, index, NO_DIGEST, context=1 + index % 2) for index in range(1, 7)]
 SIZE = len(ENTRIES[0].data)
@@ -19,7 +19,7 @@ ALL = {1: 3 * SIZE, 2: 3 * SIZE}
 
 
 def checkpointed(data_format=COMPACT_ROWS):
-    store = Store(MemoryEngine())
+    store = NodeStore(MemoryEngine())
     store.raise_format(data_format)
     store.create_partition(1)
     store.append_entries(1, ENTRIES)

@@ -30,7 +30,7 @@ from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.index import merge_scheduler, stream_blocks
 from rewind_node.storage.index.segment_tree import StreamSegments
 from rewind_node.storage.index.stream_blocks import StreamFilter
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 STREAMS = "abcde"
 CONTEXTS = (1, 2)  # Only the first has retention.
@@ -42,7 +42,7 @@ class Partition:
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
-        self.store = Store(MemoryEngine())
+        self.store = NodeStore(MemoryEngine())
         self.store.create_partition(1)
         self.cache_bytes_max = 3000 if seed % 2 else LARGE
         self.index = EventIndex(1, self.store, 0, cache=StreamCache(self.cache_bytes_max))

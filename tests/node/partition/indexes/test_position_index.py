@@ -7,7 +7,7 @@ import pytest
 from rewind_cluster.feature_levels import COMPACT_ROWS, DELETION
 from rewind_node.partition.indexes.position_index import PACKED_ROWS, PositionIndex
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import PositionRow, Store
+from rewind_node.storage.log.store import NodeStore, PositionRow
 
 ROWS = [PositionRow(1, 3, 10), PositionRow(4, 1, 12), PositionRow(5, 5, 13), PositionRow(10, 2, 17)]
 OTHER = [PositionRow(1, 100, 11)]
@@ -15,7 +15,7 @@ OTHER = [PositionRow(1, 100, 11)]
 
 def gathered(stored, frozen):
     """Return an index whose first rows are in the store and whose next are in a checkpoint being written."""
-    index = PositionIndex(1, Store(MemoryEngine()))
+    index = PositionIndex(1, NodeStore(MemoryEngine()))
     for row in OTHER:
         index.add(2, row)
     for number, row in enumerate(ROWS):
@@ -46,13 +46,13 @@ def test_rows_are_found_wherever_they_are(stored, frozen):
 
 def test_a_reloaded_index_finds_the_stored_rows():
     engine = MemoryEngine()
-    index = PositionIndex(1, Store(engine))
+    index = PositionIndex(1, NodeStore(engine))
     for row in ROWS:
         index.add(1, row)
     index.freeze()
     index.write()
 
-    loaded = PositionIndex(1, Store(engine))
+    loaded = PositionIndex(1, NodeStore(engine))
 
     assert loaded.head(1) == 11
     assert list(loaded.rows(1, 4, reverse=False)) == ROWS[2:]
@@ -61,7 +61,7 @@ def test_a_reloaded_index_finds_the_stored_rows():
 @pytest.mark.parametrize("data_format", [DELETION, COMPACT_ROWS])
 @pytest.mark.parametrize("packed", [1, 3 * PACKED_ROWS, 9 * PACKED_ROWS])
 def test_rows_that_were_packed_in_advance_are_stored_only_with_the_others(data_format, packed):
-    store = Store(MemoryEngine())
+    store = NodeStore(MemoryEngine())
     store.raise_format(data_format)
     index = PositionIndex(1, store)
     rows = [PositionRow(2 * number + 1, 2, number + 5) for number in range(2 * PACKED_ROWS + 50)]

@@ -16,7 +16,7 @@ from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.indexes.stream_cache import CACHED_STREAM_BYTES_MAX, StreamCache
 from rewind_node.storage.base.layout import log_table
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 NAMES = ["e1", "e2", "e3", "e4"]
 
@@ -82,7 +82,7 @@ def test_a_watermark_drops_only_the_streams_that_it_reaches():
 
 
 def test_a_compacted_entry_drops_the_streams_of_its_partition():
-    cache, store = StreamCache(), Store(MemoryEngine())
+    cache, store = StreamCache(), NodeStore(MemoryEngine())
     store.create_partition(1)
     put(cache, "own")
     put(cache, "other", partition=2)

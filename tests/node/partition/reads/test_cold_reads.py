@@ -22,7 +22,7 @@ from rewind_node.partition.reads.selection import Selection
 from rewind_node.partition.reads.stream_reader import Part, StoredRuns, StreamReader
 from rewind_node.storage.base.page_cache import WAITING
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 MUCH = 1 << 20
 EVENT = Events(b"i" * 16, ["T"], [b"data"], [join_tags(["a"], b"\x80")])
@@ -32,7 +32,7 @@ class ColdStore:
     """A store with one stream, whose tagged events are spread evenly over some segments. No row of it is cached."""
 
     def __init__(self, segments, each, expired):
-        self.store, self.head = Store(MemoryEngine()), segments * each
+        self.store, self.head = NodeStore(MemoryEngine()), segments * each
         self.store.raise_format(feature_levels.COMPACT_ROWS - 1)
         self.store.create_partition(1)
         self.index = EventIndex(1, self.store, 0)

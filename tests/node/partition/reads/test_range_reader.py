@@ -14,7 +14,7 @@ from rewind_node.partition.reads import range_reader
 from rewind_node.partition.reads.range_reader import Limits, RangeReader
 from rewind_node.partition.reads.selection import Selection
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import PositionRow, Store
+from rewind_node.storage.log.store import NodeStore, PositionRow
 
 CONTEXT = 1
 LIMITS = Limits(4096, 1 << 20, 1 << 30)
@@ -37,7 +37,7 @@ def entry_of(index, first_position, places=(0, 1), count=2, context=CONTEXT):
 
 
 def read(entries, rows, after=0, *, reverse=False):
-    store = Store(MemoryEngine())
+    store = NodeStore(MemoryEngine())
     store.create_partition(1)
     store.append_entries(1, entries)
     index = EventIndex(1, store, 0)
@@ -74,7 +74,7 @@ def test_an_index_that_does_not_match_the_log_is_corruption(entries, rows, rever
 
 def test_a_corrupt_entry_is_never_served():
     entry = entry_of(1, 1)
-    store = Store(MemoryEngine())
+    store = NodeStore(MemoryEngine())
     store.create_partition(1)
     store.append_entries(1, [entry])
     store.engine.put("log:1", [((1).to_bytes(8), entry.data[:-1] + b"\xff")])
@@ -86,7 +86,7 @@ def test_a_corrupt_entry_is_never_served():
 
 
 def test_the_cache_of_recent_entries_is_bounded():
-    store = Store(MemoryEngine())
+    store = NodeStore(MemoryEngine())
     store.create_partition(1)
     index = EventIndex(1, store, 0)
     for number in range(1, 31):
@@ -115,7 +115,7 @@ def test_the_cache_of_recent_entries_is_bounded():
 
 def test_the_cache_counts_the_objects_of_small_entries_and_not_only_their_bytes(monkeypatch):
     monkeypatch.setattr(range_reader, "RECENT_BYTES_MAX", 200_000)
-    store = Store(MemoryEngine())
+    store = NodeStore(MemoryEngine())
     store.create_partition(1)
     index = EventIndex(1, store, 0)
     for number in range(1, 2001):

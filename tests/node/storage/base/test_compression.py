@@ -25,7 +25,7 @@ from rewind_node.storage.base.layout import NODE, PIECES, U64
 from rewind_node.storage.base.tables import TABLE_END
 from rewind_node.storage.data_directory import DataDirectory
 from rewind_node.storage.log.log_pieces import PIECE_BYTES
-from rewind_node.storage.log.store import ReplicaState, Store
+from rewind_node.storage.log.store import NodeStore, ReplicaState
 
 LOG = "log:1"
 TEXT = b'{"account_id":"7","description":"Rumpelstiltskin","created_at":"2027-01-01T00:00:00.000Z"}'
@@ -107,7 +107,7 @@ def test_every_read_gives_what_was_written_also_after_a_crash_and_with_the_setti
     engine = machine.crash()
     engine.compression.is_on = False
 
-    assert (Store(engine).format, forms(engine)) == (COMPACT_ROWS, [True] * 20)
+    assert (NodeStore(engine).format, forms(engine)) == (COMPACT_ROWS, [True] * 20)
     assert [engine.floor(LOG, key) for key, _ in rows] == [(key, engine.get(LOG, key)) for key, _ in rows] == rows
     assert engine.run(LOG, b"", 20) == engine.around(LOG, rows[9][0], 20) == rows
     assert list(engine.scan(LOG, b"", TABLE_END, reverse=True)) == rows[::-1]

@@ -14,7 +14,7 @@ from rewind_node.storage.base.layout import U16
 from rewind_node.storage.engine import defrag
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.log.position_blocks import pack_positions
-from rewind_node.storage.log.store import GroupRow, MarkRow, PositionRow, ReplicaState, SessionRun, Store
+from rewind_node.storage.log.store import GroupRow, MarkRow, NodeStore, PositionRow, ReplicaState, SessionRun
 
 PARTITIONS = (1, 2, 3)
 ROWS = 300  # of each partition, on several pages
@@ -37,7 +37,7 @@ PACKED = {layout.POSITIONS: position, layout.SESSIONS: session}
 
 def fill(path: Path, rows: int) -> None:
     """Give each partition so many rows in each table."""
-    store = Store(LmdbEngine.open(path))
+    store = NodeStore(LmdbEngine.open(path))
     for partition in PARTITIONS:
         store.create_partition(partition)
         store.put_replica_state(partition, STATE)
@@ -53,7 +53,7 @@ def filled(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def with_flips(path: Path, table: str, *flips: tuple[int, int, int]) -> Store:
+def with_flips(path: Path, table: str, *flips: tuple[int, int, int]) -> NodeStore:
     """Open the store after bits of partitions' numbers in keys have turned over: partition, row, which bit."""
     data = bytearray((path / "data.mdb").read_bytes())
     for partition, number, bit in flips:
@@ -63,15 +63,15 @@ def with_flips(path: Path, table: str, *flips: tuple[int, int, int]) -> Store:
             data[place + bit // 8] ^= 1 << bit % 8
             place = data.find(row, place + 1)
     (path / "data.mdb").write_bytes(data)
-    return Store(LmdbEngine.open(path))
+    return NodeStore(LmdbEngine.open(path))
 
 
-def drop(store: Store, partition: int) -> None:
+def drop(store: NodeStore, partition: int) -> None:
     while not store.drop_indexes(partition, SLICE_ROWS):
         pass
 
 
-def left(store: Store, table: str) -> list[tuple[bytes, bytes]]:
+def left(store: NodeStore, table: str) -> list[tuple[bytes, bytes]]:
     """Return what a table holds, as it stands."""
     return store.engine.run(table, b"", ROWS * (len(PARTITIONS) + 1))
 
@@ -117,7 +117,7 @@ def test_rows_of_other_partitions_outlive_the_dropping_of_one_whatever_a_key_say
     assert [pair for pair in rows if pair in others] == sound
 
 
-def defragment(store: Store) -> set[int]:
+def defragment(store: NodeStore) -> set[int]:
     """Defragment, or return the partitions that must be repaired first."""
     store.commit()
     run = store.engine.defragment()
@@ -182,13 +182,13 @@ def test_a_corrupt_value_of_another_partition_stays_for_that_one_to_meet(filled:
 @pytest.mark.parametrize("name", "abc")
 def test_a_mark_that_its_key_hides_is_missed_until_the_index_is_rebuilt(tmp_path: Path, name: str, stored: int) -> None:
     marks = [MarkRow(1, each, 7) for each in "abc"]
-    store = Store(LmdbEngine.open(tmp_path))
+    store = NodeStore(LmdbEngine.open(tmp_path))
     store.put_marks(2, marks)
     store.commit()
     store.engine.close()
     row, file = b"".join(layout.pack_mark(2, MarkRow(1, name, 7))), tmp_path / "data.mdb"
     file.write_bytes(file.read_bytes().replace(row, U16.pack(stored) + row[U16.size :]))
-    store = Store(LmdbEngine.open(tmp_path))
+    store = NodeStore(LmdbEngine.open(tmp_path))
 
     with pytest.raises(DamagedError, match="has 3 marks"):
         store.marks(2)
@@ -222,13 +222,13 @@ def test_rows_that_a_key_hides_are_missed_until_the_index_is_rebuilt(
 ) -> None:
     pack, count = COUNTED[table]
     rows = {partition: [pack(partition, number) for number in (1, 2, 3)] for partition in PARTITIONS}
-    store = Store(LmdbEngine.open(tmp_path))
+    store = NodeStore(LmdbEngine.open(tmp_path))
     store.engine.put(table, [*chain(*rows.values())])
     row, file = b"".join(left(store, table)[place]), tmp_path / "data.mdb"
     store.commit()
     store.engine.close()
     file.write_bytes(file.read_bytes().replace(row, U16.pack(stored) + row[U16.size :]))
-    store = Store(LmdbEngine.open(tmp_path))
+    store = NodeStore(LmdbEngine.open(tmp_path))
 
     found = {}
     for partition in PARTITIONS:

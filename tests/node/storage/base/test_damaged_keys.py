@@ -14,7 +14,7 @@ from rewind_cluster.raft.log import RaftLog
 from rewind_node.partition.repair import FETCH_ENTRIES, Repair, RepairPhase
 from rewind_node.storage.base.layout import U64
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
-from rewind_node.storage.log.store import ReplicaState, Store
+from rewind_node.storage.log.store import NodeStore, ReplicaState
 
 PARTITION = 1
 ENTRIES = 300  # on several pages, several on each
@@ -43,8 +43,8 @@ class Damaged:
         self.store.append_entries(PARTITION, entries)
         self.store.commit()
 
-    def _open(self) -> Store:
-        return Store(LmdbEngine.open(self._path, map_bytes=1 << 20))
+    def _open(self) -> NodeStore:
+        return NodeStore(LmdbEngine.open(self._path, map_bytes=1 << 20))
 
     def flip_keys(self, flips: dict[int, int]) -> None:
         """Turn over bits of the keys of entries: by index, which bit, counted from the key's end."""

@@ -17,7 +17,7 @@ from rewind_node.storage.base import page_cache
 from rewind_node.storage.base.errors import NotCachedError
 from rewind_node.storage.base.page_cache import WAITING, PageCache, Pages
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 READ_S, TURN_S = 0.01, 0.001
 SPACING = 1000  # between the pages of two rows, so that no request brings both
@@ -362,7 +362,7 @@ def test_an_engine_refuses_a_write_within_an_attempt(engine, write):
 
 @pytest.mark.parametrize(("entry_bytes", "wanted"), [(1000, 50), (1024 * 1024, 2)])
 def test_a_look_ahead_copies_each_cached_entry_once_and_few_large_ones(disk, entry_bytes, wanted):
-    store, entry, copied = Store(MemoryEngine()), bytes(entry_bytes), []
+    store, entry, copied = NodeStore(MemoryEngine()), bytes(entry_bytes), []
     store.engine.cache = disk.cache
     store.engine.get = lambda *_: None
     store.entry = lambda _, index: copied.append(index) or entry

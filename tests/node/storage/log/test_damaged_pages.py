@@ -22,7 +22,7 @@ from rewind_node.storage.engine.lmdb_pages import BRANCH, NODE, PAGE_HEAD, PAGE_
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.dropping import remaining_ranges
 from rewind_node.storage.log.position_blocks import pack_positions
-from rewind_node.storage.log.store import PositionRow, ReplicaState, Store
+from rewind_node.storage.log.store import NodeStore, PositionRow, ReplicaState
 
 PARTITION = 1
 ENTRIES = 300  # on several pages
@@ -38,7 +38,7 @@ def entries(log: Any) -> list[Entry]:
     return [log.entry(b"body of %d" % number) for number in range(ENTRIES)]
 
 
-def filled(store: Store, entries: list[Entry]) -> Store:
+def filled(store: NodeStore, entries: list[Entry]) -> NodeStore:
     store.create_partition(PARTITION)
     store.put_replica_state(PARTITION, STATE)
     store.append_entries(PARTITION, entries)
@@ -82,11 +82,11 @@ def repaired(repair: Repair, entries: list[Entry]) -> Repair:
 def test_a_replica_one_of_whose_pages_cannot_be_found_is_given_up(
     tmp_path: Path, entries: list[Entry], table: str
 ) -> None:
-    store = filled(Store(LmdbEngine.open(tmp_path)), entries)
+    store = filled(NodeStore(LmdbEngine.open(tmp_path)), entries)
     store.engine.close()
     in_log = (U64.pack(150), entries[149].data)
     lead_astray(tmp_path, in_log if table == "log:1" else pack_positions(PARTITION, 1, [POSITIONS[500]])[0])
-    store = Store(LmdbEngine.open(tmp_path))
+    store = NodeStore(LmdbEngine.open(tmp_path))
 
     repair = repaired(Repair(store, PARTITION, "damaged"), entries)
     after = store.replica_state(PARTITION)
@@ -110,7 +110,7 @@ class Unwritable(MemoryEngine):
 
 
 def test_a_getter_reports_a_corrupt_page_and_leaves_the_engine_usable(tmp_path: Path, entries: list[Entry]) -> None:
-    filled(Store(LmdbEngine.open(tmp_path)), entries).engine.close()
+    filled(NodeStore(LmdbEngine.open(tmp_path)), entries).engine.close()
     lead_astray(tmp_path, (U64.pack(100), entries[99].data))
     table = f"log:{PARTITION}"
 
@@ -125,7 +125,7 @@ def test_a_replica_that_cannot_take_what_its_leader_sends_is_given_up_and_the_le
     entries: list[Entry],
 ) -> None:
     engine = Unwritable()
-    store = filled(Store(engine), entries)
+    store = filled(NodeStore(engine), entries)
     engine.delete("log:1", [U64.pack(150)])
     engine.commit()
     engine.broken = True
@@ -143,7 +143,7 @@ def test_rows_that_cannot_be_put_where_they_belong_stay_where_they_were(
     def fail(*_: Any) -> int:
         raise lmdb.CorruptedError("a page on the way is damaged")
 
-    store = filled(Store(LmdbEngine.open(tmp_path)), entries)
+    store = filled(NodeStore(LmdbEngine.open(tmp_path)), entries)
     store.engine.delete("log:1", [U64.pack(2)])
     store.engine.put("log:1", [(U64.pack(ENTRIES + 9), entries[1].data)])
     store.commit()
@@ -161,13 +161,13 @@ def test_rows_that_cannot_be_put_where_they_belong_stay_where_they_were(
 @pytest.mark.parametrize("method", ["rewrite_entries", "append_entries", "truncate", "drop_rows_from"])
 def test_a_log_is_unchanged_by_a_write_that_meets_a_corrupt_page_halfway(tmp_path: Path, log: Any, method: str) -> None:
     entries = [log.entry(bytes([number]) * 4100) for number in range(100)]  # Each has a small second piece.
-    store = Store(LmdbEngine.open(tmp_path))
+    store = NodeStore(LmdbEngine.open(tmp_path))
     store.raise_format(DELETION)
     filled(store, entries)
     last_piece = store.engine.last(layout.PIECES)
     store.engine.close()
     lead_astray(tmp_path, last_piece)
-    store = Store(LmdbEngine.open(tmp_path))
+    store = NodeStore(LmdbEngine.open(tmp_path))
     before = store.engine.run("log:1", b"", len(entries))
     gap = entries[-1].as_gap(90, entries[89].previous_digest, horizon=200)
     argument = {"rewrite_entries": [gap], "append_entries": [log.entry(bytes(5000))]}.get(method, 90)
@@ -186,13 +186,13 @@ def test_a_log_is_unchanged_by_a_write_that_meets_a_corrupt_page_halfway(tmp_pat
 def test_a_defragmentation_leaves_out_what_a_corrupt_page_keeps_from_being_deleted(
     tmp_path, entries, table, slice_bytes
 ):
-    store = Store(LmdbEngine.open(tmp_path))
+    store = NodeStore(LmdbEngine.open(tmp_path))
     for neighbour in (0, 2):
         store.put_positions(neighbour, 1, POSITIONS)
     filled(store, entries).engine.close()
     in_log = (U64.pack(150), entries[149].data)
     lead_astray(tmp_path, in_log if table == "log:1" else pack_positions(PARTITION, 1, [POSITIONS[500]])[0])
-    store = Store(LmdbEngine.open(tmp_path))
+    store = NodeStore(LmdbEngine.open(tmp_path))
     with pytest.raises(DamagedError):
         any(store.drop_partition(PARTITION, slice_bytes) for _ in range(1000))
     assert files_with(b"body of", tmp_path)

@@ -6,7 +6,7 @@ import pytest
 
 from rewind_node.storage.base.layout import U16
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
-from rewind_node.storage.log.store import ReplicaState, Store
+from rewind_node.storage.log.store import NodeStore, ReplicaState
 
 PARTITIONS = range(17)
 MAP_BYTES = 1 << 20
@@ -16,8 +16,8 @@ def state_of(partition: int, term: int = 1) -> ReplicaState:
     return ReplicaState(1000 + partition, term, 1, 0, b"members", 0, b"", 0)
 
 
-def open_store(path: Path) -> Store:
-    return Store(LmdbEngine.open(path, map_bytes=MAP_BYTES))
+def open_store(path: Path) -> NodeStore:
+    return NodeStore(LmdbEngine.open(path, map_bytes=MAP_BYTES))
 
 
 @pytest.fixture

@@ -9,13 +9,13 @@ from node_storage.segments import put_segment, run_of, segments_of
 from rewind_node.storage.base.layout import U16, pack_state
 from rewind_node.storage.base.tables import Tables
 from rewind_node.storage.log import dropping
-from rewind_node.storage.log.store import GroupRow, PositionRow, ReplicaState, SessionRun, Store
+from rewind_node.storage.log.store import GroupRow, NodeStore, PositionRow, ReplicaState, SessionRun
 
 STATE = ReplicaState(7, 3, 9, 2, b"newest", 2, b"older", 1)
 
 
 @pytest.fixture
-def filled(store: Store, log: Any) -> Store:
+def filled(store: NodeStore, log: Any) -> NodeStore:
     """Return a store with two replicas, each with rows in all tables."""
     store.raise_format()
     entries = [log.entry(b"a" * size) for size in (10, 9000, 20, 5000)]
@@ -47,14 +47,14 @@ def size_of(engine: Tables, partition: int) -> int:
 
 @pytest.mark.parametrize("bytes_max", [1, 3000, 20_000])
 def test_a_dropped_replica_is_none_from_its_first_slice_on_and_goes_on_being_deleted_after_a_crash(
-    machine: Any, filled: Store, bytes_max: int
+    machine: Any, filled: NodeStore, bytes_max: int
 ) -> None:
     others = rows_of(filled.engine, 2)
     assert len(others) == 9
 
     first = filled.drop_partition(1, bytes_max)
     filled.commit()
-    restarted = Store(machine.crash())
+    restarted = NodeStore(machine.crash())
 
     assert not first
     assert (restarted.partitions(), restarted.stateless_partitions()) == ([2], [])
@@ -66,7 +66,7 @@ def test_a_dropped_replica_is_none_from_its_first_slice_on_and_goes_on_being_del
     assert (rows_of(restarted.engine, 1), rows_of(restarted.engine, 2)) == ({}, others)
 
 
-def test_no_slice_is_larger_than_asked_for_unless_one_row_is(filled: Store) -> None:
+def test_no_slice_is_larger_than_asked_for_unless_one_row_is(filled: NodeStore) -> None:
     sizes = [size_of(filled.engine, 1)]
 
     while not filled.drop_partition(1, 6000):
@@ -76,7 +76,7 @@ def test_no_slice_is_larger_than_asked_for_unless_one_row_is(filled: Store) -> N
     assert all(0 < before - after <= 6000 for before, after in pairwise(sizes))
 
 
-def test_a_partition_whose_replica_is_gone_gets_another(filled: Store) -> None:
+def test_a_partition_whose_replica_is_gone_gets_another(filled: NodeStore) -> None:
     while not filled.drop_partition(1, 1 << 20):
         pass
 
@@ -87,7 +87,7 @@ def test_a_partition_whose_replica_is_gone_gets_another(filled: Store) -> None:
     assert filled.last_index(1) == 0
 
 
-def test_a_replica_is_not_placed_on_the_remains_of_one_that_is_going(filled: Store) -> None:
+def test_a_replica_is_not_placed_on_the_remains_of_one_that_is_going(filled: NodeStore) -> None:
     while filled.engine.count("log:1"):
         filled.drop_partition(1, 1)
 
@@ -95,7 +95,7 @@ def test_a_replica_is_not_placed_on_the_remains_of_one_that_is_going(filled: Sto
         filled.create_partition(1)
 
 
-def test_a_state_that_corruption_brings_back_makes_no_replica_of_what_was_dropped(filled: Store) -> None:
+def test_a_state_that_corruption_brings_back_makes_no_replica_of_what_was_dropped(filled: NodeStore) -> None:
     filled.drop_partition(1, 1)
     key = U16.pack(1)
     filled.engine.put("raft", [(key, pack_state(key, STATE))])
@@ -103,7 +103,7 @@ def test_a_state_that_corruption_brings_back_makes_no_replica_of_what_was_droppe
     assert (filled.partitions(), filled.stateless_partitions()) == ([2], [])
 
 
-def test_a_corrupt_mark_deletes_nothing(filled: Store) -> None:
+def test_a_corrupt_mark_deletes_nothing(filled: NodeStore) -> None:
     filled.drop_partition(1, 1)
     ((key, value),) = filled.engine.scan("node", b"dropped:", b"dropped;")
     filled.engine.delete("node", [key])

@@ -13,7 +13,7 @@ from rewind_cluster.errors import DamagedError
 from rewind_node.partition.repair import Repair, RepairPhase
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.log.log_pieces import KEY, PIECE_BYTES, REST_BYTES
-from rewind_node.storage.log.store import ReplicaState, Store
+from rewind_node.storage.log.store import NodeStore, ReplicaState
 
 STATE = ReplicaState(7, 1, 0, 0, b"", 0, b"", 0)
 SIZES = (100, PIECE_BYTES - 1, PIECE_BYTES, PIECE_BYTES + 1, 5000, PIECE_BYTES + REST_BYTES, 100_000, 200)
@@ -32,18 +32,18 @@ def entries(log: Any) -> list[Entry]:
 
 
 @pytest.fixture
-def cut(store: Store) -> Store:
+def cut(store: NodeStore) -> NodeStore:
     """Return a store that holds entries in pieces."""
     store.raise_format()
     store.put_replica_state(1, STATE)
     return store
 
 
-def pieces(store: Store) -> list[tuple[int, int, int]]:
+def pieces(store: NodeStore) -> list[tuple[int, int, int]]:
     return [KEY.unpack(key) for key, _ in store.engine.run("pieces", b"", 1000)]
 
 
-def assert_whole(store: Store, entries: list[Entry]) -> None:
+def assert_whole(store: NodeStore, entries: list[Entry]) -> None:
     """Check that every way to read a log leads to these entries."""
     wanted = [entry.data for entry in entries]
     assert store.last_index(1) == len(entries)
@@ -53,7 +53,7 @@ def assert_whole(store: Store, entries: list[Entry]) -> None:
 
 
 def test_entries_of_any_size_are_read_as_they_were_and_no_value_is_larger_than_a_page(
-    cut: Store, entries: list[Entry]
+    cut: NodeStore, entries: list[Entry]
 ) -> None:
     cut.append_entries(1, entries)
 
@@ -64,7 +64,7 @@ def test_entries_of_any_size_are_read_as_they_were_and_no_value_is_larger_than_a
 
 
 def test_entries_are_whole_until_pieces_begin_and_both_stand_in_one_log(
-    machine: Any, store: Store, entries: list[Entry]
+    machine: Any, store: NodeStore, entries: list[Entry]
 ) -> None:
     store.put_replica_state(1, STATE)
     store.append_entries(1, entries[:5])
@@ -73,16 +73,16 @@ def test_entries_are_whole_until_pieces_begin_and_both_stand_in_one_log(
     store.append_entries(1, entries[5:])
     store.commit()
 
-    restarted = Store(machine.crash())
+    restarted = NodeStore(machine.crash())
 
     assert "pieces" not in tables
     assert {index for _, index, _ in pieces(restarted)} == {6, 7}
     assert_whole(restarted, entries)
 
 
-def test_pieces_begin_permanently_with_the_call(machine: Any, store: Store, entries: list[Entry]) -> None:
+def test_pieces_begin_permanently_with_the_call(machine: Any, store: NodeStore, entries: list[Entry]) -> None:
     store.raise_format()
-    restarted = Store(machine.crash())
+    restarted = NodeStore(machine.crash())
     restarted.raise_format()
 
     restarted.append_entries(1, entries)
@@ -91,7 +91,9 @@ def test_pieces_begin_permanently_with_the_call(machine: Any, store: Store, entr
 
 
 @pytest.mark.parametrize("drop", ["truncate", "drop_rows_from"])
-def test_the_pieces_of_a_tail_that_is_cut_off_go_with_it(cut: Store, entries: list[Entry], log: Any, drop: str) -> None:
+def test_the_pieces_of_a_tail_that_is_cut_off_go_with_it(
+    cut: NodeStore, entries: list[Entry], log: Any, drop: str
+) -> None:
     cut.append_entries(1, entries)
     log.last = entries[4]
 
@@ -104,7 +106,7 @@ def test_the_pieces_of_a_tail_that_is_cut_off_go_with_it(cut: Store, entries: li
     assert_whole(cut, others)
 
 
-def test_a_replaced_entry_leaves_no_piece_of_the_one_before(store: Store, entries: list[Entry], log: Any) -> None:
+def test_a_replaced_entry_leaves_no_piece_of_the_one_before(store: NodeStore, entries: list[Entry], log: Any) -> None:
     store.append_entries(1, entries[:5])
     store.raise_format()
     store.append_entries(1, entries[5:])
@@ -118,7 +120,7 @@ def test_a_replaced_entry_leaves_no_piece_of_the_one_before(store: Store, entrie
     assert {index for _, index, _ in pieces(store)} == {5, 6}
 
 
-def spoil(store: Store, number: int, damage: str, entry: int = 7) -> None:
+def spoil(store: NodeStore, number: int, damage: str, entry: int = 7) -> None:
     """Damage a piece of an entry."""
     key, other = KEY.pack(1, entry, number), KEY.pack(1, entry, 12)
     value, foreign = store.engine.get("pieces", key), store.engine.get("pieces", other)
@@ -136,7 +138,7 @@ def spoil(store: Store, number: int, damage: str, entry: int = 7) -> None:
 @pytest.mark.parametrize("damage", ["lost", "a flipped bit", "foreign"])
 @pytest.mark.parametrize("number", [0, 10, 23])
 def test_a_corrupt_missing_or_foreign_piece_is_corruption_of_its_entry_and_is_replaced(
-    cut: Store, entries: list[Entry], damage: str, number: int
+    cut: NodeStore, entries: list[Entry], damage: str, number: int
 ) -> None:
     cut.append_entries(1, entries)
 
@@ -149,7 +151,7 @@ def test_a_corrupt_missing_or_foreign_piece_is_corruption_of_its_entry_and_is_re
     assert_whole(cut, entries)
 
 
-def test_a_piece_too_many_changes_nothing(cut: Store, entries: list[Entry]) -> None:
+def test_a_piece_too_many_changes_nothing(cut: NodeStore, entries: list[Entry]) -> None:
     cut.append_entries(1, entries)
 
     cut.engine.put("pieces", [(KEY.pack(1, 7, 999), b"of an entry that was here before")])
@@ -157,7 +159,7 @@ def test_a_piece_too_many_changes_nothing(cut: Store, entries: list[Entry]) -> N
     assert_whole(cut, entries)
 
 
-def repaired(store: Store, entries: list[Entry]) -> Repair:
+def repaired(store: NodeStore, entries: list[Entry]) -> Repair:
     """Repair a log from a leader that has all of it."""
     repair = Repair(store, 1, "damaged")
     for _ in range(1000):
@@ -169,7 +171,9 @@ def repaired(store: Store, entries: list[Entry]) -> Repair:
     raise AssertionError("the repair does not end")
 
 
-def test_a_log_that_ends_with_a_large_entry_ends_there_whatever_its_key_says(cut: Store, entries: list[Entry]) -> None:
+def test_a_log_that_ends_with_a_large_entry_ends_there_whatever_its_key_says(
+    cut: NodeStore, entries: list[Entry]
+) -> None:
     cut.append_entries(1, entries[:7])
     row = cut.engine.get("log:1", (7).to_bytes(8))
     assert row is not None
@@ -190,7 +194,7 @@ def test_an_entry_is_replaced_though_a_key_of_its_pieces_is_corrupt_on_its_page(
     tmp_path: Path, log: Any, number: int, bit: int
 ) -> None:
     entries = [log.entry(body(200_000, 100_000 * place)) for place in range(8)]
-    store = Store(LmdbEngine.open(tmp_path))
+    store = NodeStore(LmdbEngine.open(tmp_path))
     store.raise_format()
     store.create_partition(1)
     store.put_replica_state(1, STATE)
@@ -201,7 +205,7 @@ def test_an_entry_is_replaced_though_a_key_of_its_pieces_is_corrupt_on_its_page(
     store.engine.close()
     flip_key(tmp_path / "data.mdb", KEY.pack(*key), bit)
 
-    store = Store(LmdbEngine.open(tmp_path))
+    store = NodeStore(LmdbEngine.open(tmp_path))
     repair = repaired(store, entries)
 
     assert repair.phase is RepairPhase.DONE
@@ -236,7 +240,7 @@ def test_large_entries_take_about_their_size_whatever_the_page_size(
     tmp_path: Path, log: Any, entries: list[Entry], page_bytes: int
 ) -> None:
     make_empty_database(tmp_path, page_bytes)
-    store = Store(LmdbEngine.open(tmp_path))
+    store = NodeStore(LmdbEngine.open(tmp_path))
     store.create_partition(1)
     store.raise_format()
     store.put_replica_state(1, STATE)

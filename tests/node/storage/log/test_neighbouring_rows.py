@@ -11,7 +11,7 @@ from rewind_node.storage.base import layout
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.log.log_pieces import KEY
 from rewind_node.storage.log.position_blocks import pack_positions
-from rewind_node.storage.log.store import PositionRow, ReplicaState, Store
+from rewind_node.storage.log.store import NodeStore, PositionRow, ReplicaState
 
 PARTITIONS = (1, 2, 3)
 ROUNDS = scaled(40)
@@ -29,7 +29,7 @@ OPERATIONS = {
 def entries(log, tmp_path):
     """Return the entries that each partition of the database in `tmp_path` has."""
     entries = [log.entry(Random(number).randbytes(16_000)) for number in range(3)]
-    store = Store(LmdbEngine.open(tmp_path))
+    store = NodeStore(LmdbEngine.open(tmp_path))
     store.raise_format(DELETION)
     for partition in PARTITIONS:
         store.create_partition(partition)
@@ -57,7 +57,7 @@ def test_maintenance_changes_the_same_rows_as_without_a_neighbours_flipped_key(t
 
     def maintained(content, partition):
         file.write_bytes(content)
-        store = Store(LmdbEngine.open(tmp_path))
+        store = NodeStore(LmdbEngine.open(tmp_path))
         OPERATIONS[operation](store, partition, entries)
         values = values_of(store, layout.PIECES), values_of(store, layout.POSITIONS)
         store.engine.close()
@@ -81,7 +81,7 @@ def test_maintenance_changes_the_same_rows_as_without_a_neighbours_flipped_key(t
 def test_a_neighbours_row_whose_key_cannot_be_restored_stays_for_its_replica_to_find(tmp_path, number):
     file, (key, value) = tmp_path / "data.mdb", pack_positions(2, 1, [PositionRow(number, 1, number)])[0]
     file.write_bytes(file.read_bytes().replace(key + value, bytes(len(key)) + value))
-    store = Store(LmdbEngine.open(tmp_path))
+    store = NodeStore(LmdbEngine.open(tmp_path))
     before = values_of(store, layout.POSITIONS)
 
     assert store.drop_indexes(1, 1000)

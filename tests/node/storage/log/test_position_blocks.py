@@ -11,7 +11,7 @@ from rewind_node.storage.base.layout import POSITIONS, seal
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.log import position_blocks
 from rewind_node.storage.log.position_blocks import KEY, unpack_block
-from rewind_node.storage.log.store import PositionRow, Store
+from rewind_node.storage.log.store import NodeStore, PositionRow
 
 ROWS = [PositionRow(number, 1, 2 * number) for number in range(1, 101)]
 
@@ -125,7 +125,7 @@ def test_a_block_with_an_empty_or_partial_row_is_corrupt_despite_its_checksum(ro
 
 def test_a_deletion_keeps_the_rest_of_a_block_whose_key_is_corrupt(tmp_path):
     with closing(LmdbEngine.open(tmp_path)) as engine:
-        store = Store(engine)
+        store = NodeStore(engine)
         store.raise_format(COMPACT_ROWS)
         store.put_positions(1, 1, ROWS)
         key, value = blocks_of(store)[1]
@@ -135,6 +135,6 @@ def test_a_deletion_keeps_the_rest_of_a_block_whose_key_is_corrupt(tmp_path):
     file.write_bytes(file.read_bytes().replace(key + value, KEY.pack(1, 1, 33 + 16) + value))
 
     with closing(LmdbEngine.open(tmp_path)) as engine:
-        Store(engine).delete_positions(1, 1, 40)
+        NodeStore(engine).delete_positions(1, 1, 40)
 
-        assert [*Store(engine).position_rows(1, 1, 0)] == ROWS[39:]
+        assert [*NodeStore(engine).position_rows(1, 1, 0)] == ROWS[39:]

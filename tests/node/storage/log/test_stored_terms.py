@@ -9,7 +9,7 @@ from rewind_cluster.entry import NO_DIGEST, Entry, EntryKind
 from rewind_cluster.raft.log import KnownTerms, RaftLog
 from rewind_node.storage.base import layout
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 from rewind_node.storage.log.stored_terms import StoredTerms
 
 MANY = [term for term in range(1, 1001) for _ in range(3)]
@@ -18,8 +18,8 @@ MANY = [term for term in range(1, 1001) for _ in range(3)]
 @pytest.fixture
 def reads(monkeypatch):
     """Return the list of the indexes at which single entries are read."""
-    indexes, entry = [], Store.entry
-    monkeypatch.setattr(Store, "entry", lambda *arguments: indexes.append(arguments[-1]) or entry(*arguments))
+    indexes, entry = [], NodeStore.entry
+    monkeypatch.setattr(NodeStore, "entry", lambda *arguments: indexes.append(arguments[-1]) or entry(*arguments))
     return indexes
 
 
@@ -42,7 +42,7 @@ def load(store):
 
 
 def loaded_once(terms, store=None):
-    store = store or Store(MemoryEngine())
+    store = store or NodeStore(MemoryEngine())
     store.create_partition(1)
     put_log(store, terms)
     load(store)
@@ -127,7 +127,7 @@ def test_every_replica_stores_a_new_term_in_the_commit_of_its_first_entry():
 
     for host in cluster.hosts:
         host.crash()
-        searched = RaftLog(Store(host.engine).log_store(1)).term_starts()
+        searched = RaftLog(NodeStore(host.engine).log_store(1)).term_starts()
         assert (StoredTerms(host.engine, 1).read()[0], len(searched) > 2) == (searched, True)
 
 
@@ -145,7 +145,7 @@ def test_a_repair_drops_the_terms_that_were_found_in_the_corrupt_log():
     starts = host.state.replicas[partition].raft.log.term_starts()
     (first_term, _), (_, index), *_ = starts
     host.crash()
-    store = Store(host.engine)
+    store = NodeStore(host.engine)
     timestamp = Entry.decode(store.entry(partition, index)).timestamp
     store.replace_entry(partition, Entry.build(EntryKind.NOOP, first_term, index, timestamp, b"x" * 16))
     StoredTerms(host.engine, partition).write((), NO_DIGEST)

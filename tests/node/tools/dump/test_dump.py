@@ -21,7 +21,7 @@ from rewind_node.storage.base.layout import CONTEXT_KEY, INDEX_TABLES, format_ro
 from rewind_node.storage.data_directory import DataDirectory, init_or_check_format
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.engine.lmdb_reader import LmdbReader
-from rewind_node.storage.log.store import GroupRow, PositionRow, ReplicaState, SessionRun, Store, StreamRow
+from rewind_node.storage.log.store import GroupRow, NodeStore, PositionRow, ReplicaState, SessionRun, StreamRow
 from rewind_node.tools.dump.dump import dump
 
 ONE, TWO, THREE = (UUID(int=number) for number in (1, 2, 3))
@@ -393,7 +393,7 @@ def test_a_dump_of_a_lost_table_goes_on_with_the_other_partitions(tmp_path: Path
     (tmp_path / "shard-0").mkdir()
     engine = LmdbEngine.open(tmp_path / "shard-0")
     init_or_check_format(engine)
-    store = Store(engine)
+    store = NodeStore(engine)
     for partition in (1, 2):
         store.put_replica_state(partition, STATE)
     store.create_partition(2)

@@ -4,7 +4,7 @@ import pytest
 
 from rewind_cluster.names import CONTROL
 from rewind_cluster.protocol.client_messages import CreateContext, DeleteContext, ListContexts
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 
 def ask(site, kind, *fields):
@@ -21,7 +21,7 @@ def test_the_context_stays_deleted_and_its_name_can_be_used_again(site, lost, is
     def end_of_partition_0():
         site.cluster.turns(300)
         n1.core.finish()
-        return Store(n1.engine).known_state(CONTROL), n1.state.control.raft.log.last_index
+        return NodeStore(n1.engine).known_state(CONTROL), n1.state.control.raft.log.last_index
 
     ask(site, CreateContext, "kept", False)
     ends = {"the creation too": end_of_partition_0()}
@@ -33,7 +33,7 @@ def test_the_context_stays_deleted_and_its_name_can_be_used_again(site, lost, is
         n1.crash()
     site.stop()
     if lost in ends:
-        store, (state, last_index) = Store(n1.engine), ends[lost]
+        store, (state, last_index) = NodeStore(n1.engine), ends[lost]
         store.put_replica_state(CONTROL, state)
         store.truncate(CONTROL, last_index + 1)
         store.commit()

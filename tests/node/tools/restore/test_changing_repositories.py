@@ -8,7 +8,7 @@ from rewind_cluster.backups.errors import RepositoryError
 from rewind_cluster.util.formatting import shown_time
 from rewind_node.exits import UsageError
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 from rewind_node.tools.restore.options import RestoreOptions
 from rewind_node.tools.restore.restorer import Restorer, SilentObserver, UnusableBackupError
 
@@ -17,7 +17,7 @@ class Restore(SilentObserver):
     """A restore into an empty store. It lists the repository at once."""
 
     def __init__(self, history, **options):
-        self.store, self.warnings = Store(MemoryEngine()), []
+        self.store, self.warnings = NodeStore(MemoryEngine()), []
         self.run = Restorer(self.store, history.repository, RestoreOptions(**options), self).restore
 
     def warned(self, text):

@@ -10,7 +10,7 @@ from rewind_node.formation.log_report import read_log_report
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.storage.engine.memory_engine import MemoryEngine
 from rewind_node.storage.log.prepared import Prepared, Recovery, read_prepared
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 from rewind_node.tools.restore import logs
 from rewind_node.tools.restore.logs import revert_to_finished
 from rewind_node.tools.restore.options import RestoreOptions
@@ -21,7 +21,7 @@ from rewind_node.tools.restore.state import finished_restore
 class Interrupter(SilentObserver):
     """An observer that ends a restore as soon as it has stored a gap."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: NodeStore) -> None:
         self._store = store
 
     def advanced(self, _entry_bytes: int) -> None:
@@ -31,9 +31,9 @@ class Interrupter(SilentObserver):
 
 
 @pytest.fixture
-def store(monkeypatch) -> Store:
+def store(monkeypatch) -> NodeStore:
     monkeypatch.setattr(logs, "COMMIT_BYTES", 1)
-    return Store(MemoryEngine())
+    return NodeStore(MemoryEngine())
 
 
 def restorer(store, history, observer=None) -> Restorer:

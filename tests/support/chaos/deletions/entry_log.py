@@ -12,7 +12,7 @@ from pathlib import Path
 from histories.uncompacted import UncompactedLogs
 
 from rewind_cluster.entry import Entry
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 
 LENGTH = struct.Struct("<I")
 SUFFIX = ".entries"
@@ -21,13 +21,13 @@ SUFFIX = ".entries"
 def record_entries(directory: Path) -> None:
     """Patch this process's stores to copy each original entry to a new file in `directory`."""
     file = os.open(directory / f"{os.getpid()}{SUFFIX}", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-    append_entries = Store.append_entries
+    append_entries = NodeStore.append_entries
 
-    def record_and_append(store: Store, partition: int, entries: Sequence[Entry]) -> int:
+    def record_and_append(store: NodeStore, partition: int, entries: Sequence[Entry]) -> int:
         os.write(file, b"".join(LENGTH.pack(len(each.data)) + each.data for each in entries if not each.horizon))
         return append_entries(store, partition, entries)
 
-    Store.append_entries = record_and_append  # type: ignore[method-assign] # in a test's own process
+    NodeStore.append_entries = record_and_append  # type: ignore[method-assign] # in a test's own process
 
 
 def read_entries(directory: Path) -> UncompactedLogs:

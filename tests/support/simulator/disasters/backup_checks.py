@@ -28,7 +28,7 @@ from rewind_node.exits import UsageError
 from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.reads.range_reader import RangeReader
 from rewind_node.partition.reads.selection import Selection
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 from simulator.disasters.backups import Backups, Deletion, Report
 from simulator.disasters.logs import (
     Logs,
@@ -105,7 +105,7 @@ def check_restore(
     yield from check_store(world, store, until_us, committed)
 
 
-def check_store(world: World, store: Store, until_us: int, committed: Logs) -> Iterator[Finding]:
+def check_store(world: World, store: NodeStore, until_us: int, committed: Logs) -> Iterator[Finding]:
     """Compare a store that is restored to a time with the committed logs."""
     for partition, log in committed.items():
         wanted, found = log_until(log, until_us), read_log(world, store, partition)
@@ -117,7 +117,7 @@ def check_store(world: World, store: Store, until_us: int, committed: Logs) -> I
                 yield Finding(kind, f"restored to {until_us}, partition {partition}: {text}")
 
 
-def _check_compacted(world: World, store: Store, partition: int, wanted: Sequence[Entry]) -> Iterator[Problem]:
+def _check_compacted(world: World, store: NodeStore, partition: int, wanted: Sequence[Entry]) -> Iterator[Problem]:
     """Apply a restored log that has compacted entries, and compare what it serves with the uncompacted log."""
     entries = [Entry.decode(data) for data in store.scan_entries(partition, 1, len(wanted))]
     if not any(entry.horizon for entry in entries):

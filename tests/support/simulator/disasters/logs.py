@@ -13,7 +13,7 @@ from rewind_node.formation.log_report import held_partitions
 from rewind_node.partition.deletion.entry_compaction import watermarks_of
 from rewind_node.storage.data_directory import init_or_check_format
 from rewind_node.storage.engine.memory_engine import MemoryEngine
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 from rewind_node.tools.restore.options import RestoreOptions
 from rewind_node.tools.restore.restorer import Restorer
 from simulator.disasters.memory_repository import MemoryRepository
@@ -24,13 +24,13 @@ Logs = dict[int, list[Entry]]  # by partition
 KEYS = (BackupKey.of("5e" * 32),)
 
 
-def open_store(engine: MemoryEngine) -> Store:
+def open_store(engine: MemoryEngine) -> NodeStore:
     """Return the store on a disk, which may be empty."""
     init_or_check_format(engine)
-    return Store(engine)
+    return NodeStore(engine)
 
 
-def read_log(world: World, store: Store, partition: int) -> list[Entry]:
+def read_log(world: World, store: NodeStore, partition: int) -> list[Entry]:
     """Return a stored log up to its first corrupt entry, with the originals in place of compacted entries.
 
     Compacted entries are of no use without the snapshot at their horizon, so only the prefix that lacks none counts.
@@ -47,7 +47,7 @@ def read_log(world: World, store: Store, partition: int) -> list[Entry]:
     return entries[:complete]
 
 
-def read_logs(world: World, store: Store) -> Logs:
+def read_logs(world: World, store: NodeStore) -> Logs:
     """Return all logs of a store."""
     return {partition: read_log(world, store, partition) for partition in held_partitions(store)}
 
@@ -74,7 +74,7 @@ def repository_of(files: Mapping[str, bytes]) -> MemoryRepository:
     return repository
 
 
-def restored_store(files: Mapping[str, bytes], cluster_id: str, until_us: int, split: int = 1) -> Store:
+def restored_store(files: Mapping[str, bytes], cluster_id: str, until_us: int, split: int = 1) -> NodeStore:
     """Restore a backup into an empty store. Raises as `Restorer.restore` does."""
     store = open_store(MemoryEngine())
     options = RestoreOptions(cluster_id=cluster_id, keys=KEYS, force=True, split=split, undo_protections=True)

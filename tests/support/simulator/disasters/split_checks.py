@@ -18,7 +18,7 @@ from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.group_state import VANISHED, GroupState
 from rewind_node.partition.reads.range_reader import Limits, RangeReader
 from rewind_node.partition.reads.selection import Selection
-from rewind_node.storage.log.store import Store
+from rewind_node.storage.log.store import NodeStore
 from simulator.disasters.logs import restored_store
 from simulator.findings import WRONG_RESTORE, Finding
 
@@ -61,11 +61,11 @@ def _share(
     return replace(whole, parked=parked, needs_pruning=True)
 
 
-def _index(store: Store, partition: int) -> EventIndex:
+def _index(store: NodeStore, partition: int) -> EventIndex:
     return EventIndex(partition, store, store.known_state(partition).applied)
 
 
-def _events(store: Store, index: EventIndex) -> list[tuple[int, int, Any]]:
+def _events(store: NodeStore, index: EventIndex) -> list[tuple[int, int, Any]]:
     """Return context, position and contents of each event that a partition serves."""
     reader, events = RangeReader(store), []
     for context in index.positions.heads():

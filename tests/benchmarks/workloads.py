@@ -22,7 +22,7 @@ from rewind.bench.live_readers import MODULE as READER_MODULE
 from rewind.bench.live_readers import live_readers
 from rewind.bench.machine import cpu_seconds
 from rewind.bench.nodes import Usage
-from rewind.bench.plan import ENDLESS, ENDLESS_S, TIMEOUT_DEFAULT_S, WRITERS, Readers, new_tag
+from rewind.bench.plan import ENDLESS, ENDLESS_S, TIMEOUT_DEFAULT_S, WRITERS, Readers, new_prefix
 from rewind.bench.tasks import HISTORY, AppendTask, ClientSpec, CommandTask, EventSpec, FillTask, Pace, ReadTask, Task
 
 # Runs the module in its argument with any installation's client library, but always with this checkout's driver.
@@ -139,13 +139,13 @@ def clients_of(
 
 def tasks_of(workload: Workload, seconds: float, event_bytes: int, *, appends: int = ENDLESS) -> Sequence[Task]:
     """Return a task for each client, with at most so many appends each. Arrivals at a rate are the same every time."""
-    begin_s, tag = time.monotonic() + LEAD_S, new_tag(workload.name)
+    begin_s, prefix = time.monotonic() + LEAD_S, new_prefix(workload.name)
     rate = workload.rate / workload.clients if workload.rate else None
     paces = [Pace(begin_s, seconds, appends, workload.in_flight, rate, seed) for seed in range(workload.clients)]
     if workload.history:
         return [CommandTask(pace) for pace in paces]
     return [
-        AppendTask(pace, EventSpec(f"{tag}-{number}", event_bytes, workload.batch, "none", 1))
+        AppendTask(pace, EventSpec(f"{prefix}-{number}", event_bytes, workload.batch, "none", 1))
         for number, pace in enumerate(paces)
     ]
 
@@ -187,7 +187,7 @@ class Session:
             return self._read(fleet, workload)
         if workload.history:
             count = max(workload.connections, min(COMMAND_EVENTS, sizes.events) // workload.history)
-            streams = [EventSpec(new_tag("command"), sizes.event_bytes, 1, "exact", count) for _ in fleet.processes]
+            streams = [EventSpec(new_prefix("command"), sizes.event_bytes, 1, "exact", count) for _ in fleet.processes]
             fleet.prepare([FillTask(each, workload.history) for each in streams])
         if workload.readers:
             return self._beside_readers(fleet, workload, workload.readers)

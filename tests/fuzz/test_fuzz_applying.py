@@ -145,8 +145,8 @@ def test_any_entry_yields_a_storable_state_or_is_corrupt(entry: Entry) -> None:
     for run in applied.runs:
         for stream in run.streams:
             assert index.head(entry.context, stream) >= 1
-    for settled in applied.settled:
-        assert settled is None or settled.last_sequence >= settled.first_sequence
+    for outcome in applied.outcomes:
+        assert outcome is None or outcome.last_sequence >= outcome.first_sequence
 
 
 @search(60)

@@ -70,7 +70,7 @@ class Commands:
 
         async def fill_some(connection: Streams) -> None:
             for number in numbers:
-                stream, version = f"{events.tag}-{number}", 0
+                stream, version = f"{events.prefix}-{number}", 0
                 for _ in range(task.history):
                     version = await connection.append_after(stream, version, self._data)
                 self._idle.append((stream, 0))

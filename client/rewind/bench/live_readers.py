@@ -18,7 +18,7 @@ from rewind.bench.figures import MeasuredRun
 from rewind.bench.fleet import EXIT_TIMEOUT_S, BenchError, Fleet
 from rewind.bench.latencies import Latencies
 from rewind.bench.machine import anonymous_bytes
-from rewind.bench.plan import Readers, new_tag
+from rewind.bench.plan import Readers, new_prefix
 from rewind.bench.subscribing import DELIVERY_TIMEOUT_S, KIND, POLL_S
 from rewind.bench.tasks import ClientSpec, TaskResult
 from rewind.bench.worker_channel import Lines, first_line, send_outcome, send_ready, serve
@@ -52,7 +52,7 @@ class LiveReaders:
 @contextmanager
 def live_readers(client: ClientSpec, readers: Readers, program: Sequence[str] = PROGRAM) -> Iterator[LiveReaders]:
     """Start readers at the end of the log, and stop them afterwards."""
-    group_names = [""] * readers.subscriptions + [new_tag("bench") for _ in range(readers.groups)]
+    group_names = [""] * readers.subscriptions + [new_prefix("bench") for _ in range(readers.groups)]
     with Fleet(client.line(), len(group_names), program) as fleet:
         for process, name in zip(fleet.processes, group_names, strict=True):
             process.send(name)

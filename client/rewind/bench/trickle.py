@@ -9,7 +9,7 @@ from itertools import count
 from uuid import UUID, uuid4
 
 from rewind.aio.store import AsyncStore
-from rewind.bench.plan import new_tag
+from rewind.bench.plan import new_prefix
 from rewind.errors import RewindError
 from rewind.events import NewEvent
 
@@ -34,9 +34,9 @@ class Trickle:
 
     def _choose_streams(self, partitions: Sequence[int]) -> dict[int, list[str]]:
         streams: dict[int, list[str]] = {partition: [] for partition in partitions}
-        tag = new_tag("failover")
+        prefix = new_prefix("failover")
         for number in range(STREAM_NAMES_MAX):
-            name = f"{tag}-{number}"
+            name = f"{prefix}-{number}"
             names = streams.get(self._store.partition_of(name))
             if names is not None and len(names) < STREAMS_PER_PARTITION:
                 names.append(name)

@@ -239,7 +239,7 @@ def test_an_outdated_node_keeps_a_diverged_log(cluster):
     assert "it keeps its data, because a log has diverged" in str(status(reverted.state)["attention"])
 
 
-def test_a_node_that_goes_back_with_its_memory_begins_another_run(cluster):
+def test_a_node_that_goes_back_with_its_memory_begins_another_incarnation(cluster):
     witness, reverted, other = cluster.hosts
     write(cluster, "early")
     cluster.turns(WITNESSED_MS)

@@ -17,12 +17,12 @@ PLANTS = (
             Change(
                 Writer._take_due,
                 """
-                  if append.sequence not in unsettled:
+                  if append.sequence not in outstanding:
                       continue
-                + del unsettled[append.sequence]
+                + del outstanding[append.sequence]
                 + append.sequence = self._next_sequence
                 + self._next_sequence += 1
-                + unsettled[append.sequence] = append
+                + outstanding[append.sequence] = append
                 """,
             ),
         ),

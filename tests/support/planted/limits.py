@@ -79,8 +79,8 @@ PLANTS = (
         "resent before the refusal",
         "the next epoch does not wait for the last answers; appends pass the limit as in doubt",
         Change(
-            Writer.settle_limit,
-            "- if any(self.epoch in append.open for append in self.unsettled.values()):\n+ if False:",
+            Writer.resolve_limit,
+            "- if any(self.epoch in append.open for append in self.outstanding.values()):\n+ if False:",
         ),
         FULL,
         "test_a_batch_whose_refusal_is_late_is_not_resent_as_in_doubt",

@@ -86,15 +86,15 @@ PLANTS = (
         Returns(RevertDetector._decide_discard),
     ),
     _plant(
-        "earlier runs forgotten",
-        "a history keeps only its newest run",
-        "a sound node is marked when a witness has missed its last run",
+        "earlier incarnations forgotten",
+        "a history keeps only its newest incarnation",
+        "a sound node is marked when a witness has missed its last incarnation",
         0,
         Change(
             History.advanced,
             """
-            - runs = (*(each for each in self.runs if each.run != run), count)
-            + runs = (count,)
+            - incarnations = (*(each for each in self.incarnations if each.incarnation != incarnation), count)
+            + incarnations = (count,)
             """,
         ),
     ),
@@ -175,15 +175,15 @@ PLANTS = (
         Returns(RevertDetector.witnessed_at, value=[]),
     ),
     _plant(
-        "one run for each process",
-        "a dropped connection begins no run",
+        "one incarnation for each process",
+        "a dropped connection begins no incarnation",
         "a node that has gone back with its memory catches up with the witnessed count",
         1,
         Change(
-            RevertDetector.begin_run,
+            RevertDetector.begin_incarnation,
             """
-            - self._run = xxh3_64_intdigest(b"%b %d" % (self._state.nonce, self._state.now_us))
-            + self._run = xxh3_64_intdigest(self._state.nonce)
+            - self._incarnation = xxh3_64_intdigest(b"%b %d" % (self._state.nonce, self._state.now_us))
+            + self._incarnation = xxh3_64_intdigest(self._state.nonce)
             """,
         ),
     ),
@@ -511,7 +511,7 @@ FAMILY_OF = {
     "outdated node takes part": "revert-lagging",
     "discarded without a majority": "revert-two",
     "outdated node never rejoins": "revert-one",
-    "earlier runs forgotten": "revert-lagging",
+    "earlier incarnations forgotten": "revert-lagging",
     "diverged log repaired": reverted_disks.UNWITNESSED,
     "only applied entries protected": reverted_disks.UNWITNESSED,
     "lost events not reported": reverted_disks.UNWITNESSED,
@@ -527,7 +527,10 @@ FAMILY_OF = {
 SHOWN_BY_TEST = {
     "no wait for witnesses": (DETECTION, "test_a_starting_node_waits_for_a_witness_that_is_slow_to_answer"),
     "hello without the witnessed count": (DETECTION, "test_a_witness_that_cannot_be_dialled_is_heard_by_its_hello"),
-    "one run for each process": (DETECTION, "test_a_node_that_goes_back_with_its_memory_begins_another_run"),
+    "one incarnation for each process": (
+        DETECTION,
+        "test_a_node_that_goes_back_with_its_memory_begins_another_incarnation",
+    ),
     "stopped replicas forgotten at a restart": (
         OUTDATED,
         "test_a_node_that_keeps_its_data_goes_only_when_an_empty_node_takes_its_name",

@@ -2,7 +2,7 @@
 
 The export lacks their tombstones, so a copy would look complete. The *suspects* are the streams that have such a
 tombstone, and of which the export lacks a removed version. That version may also lie outside the range, and the range's
-holes do not always settle the question; see `rewind.cli.transfer.holes`.
+holes do not always answer the question; see `rewind.cli.transfer.holes`.
 
 Only a read with a fixed end needs this module: `export --until` and `sql --until`. Any other export goes on instead.
 For each suspect, the first row of this table that applies decides:

@@ -58,7 +58,7 @@ def test_a_batch_is_closed_when_it_is_large(lab: Any) -> None:
     assert len(lab.leading().appends()) == 2
 
 
-def test_no_more_numbers_than_the_window_are_unsettled(lab: Any) -> None:
+def test_no_more_numbers_than_the_window_are_outstanding(lab: Any) -> None:
     lab.run(lab.append("s"))
     leader = lab.leading()
     leader.paused = True

@@ -9,9 +9,9 @@ from rewind_node.storage.log.store import SessionRun
 SESSION = 1
 
 
-def settle(table: SessionTable, first: int, count: int, low: int) -> SessionRun:
+def complete(table: SessionTable, first: int, count: int, low: int) -> SessionRun:
     run = SessionRun(SESSION, first, count, len(table.find(SESSION).runs) + 1, 0, low, [])
-    assert table.settle(run) is run
+    assert table.complete(run) is run
     return run
 
 
@@ -19,10 +19,10 @@ def test_a_retry_finds_a_run_that_was_settled_after_an_earlier_retry() -> None:
     table = SessionTable()
     table.opened(SESSION)
     session = table.find(SESSION)
-    second = settle(table, 3, 2, low=1)
+    second = complete(table, 3, 2, low=1)
     assert [session.find(number) for number in (2, 3, 4, 5)] == [None, second, second, None]
 
-    first, third = settle(table, 1, 2, low=1), settle(table, 5, 1, low=1)
+    first, third = complete(table, 1, 2, low=1), complete(table, 5, 1, low=1)
 
     assert [session.find(number) for number in range(1, 7)] == [first, first, second, second, third, None]
 
@@ -30,10 +30,10 @@ def test_a_retry_finds_a_run_that_was_settled_after_an_earlier_retry() -> None:
 def test_a_run_is_forgotten_only_when_all_its_numbers_are_below_the_low_water_mark() -> None:
     table = SessionTable()
     table.opened(SESSION)
-    settle(table, 1, 2, low=1)
-    straddling = settle(table, 3, 2, low=1)
+    complete(table, 1, 2, low=1)
+    straddling = complete(table, 3, 2, low=1)
 
-    newest = settle(table, 5, 1, low=4)
+    newest = complete(table, 5, 1, low=4)
 
     assert [table.find(SESSION).find(number) for number in range(2, 6)] == [None, None, straddling, newest]
     assert table.take_rows() == ([straddling, newest], [])
@@ -49,7 +49,7 @@ def test_checkpoints_leave_exactly_the_remembered_runs_in_the_store(monkeypatch)
             table.opened(index)
         else:
             first = session.last + 1
-            table.settle(
+            table.complete(
                 SessionRun(number, first, random.randint(1, 3), index, 0, random.randint(session.low, first), [])
             )
         if random.random() < 0.2:

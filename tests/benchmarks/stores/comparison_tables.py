@@ -98,8 +98,9 @@ COSTS = tuple(
     )
     for who in ("servers", "clients")
 )
-# The columns of the first table. The other tables leave these figures out, so that each stands once.
-SUMMARY = (*THROUGHPUT[:4], THROUGHPUT[5], MEDIANS[0], MEDIANS[2])
+# The columns of the manual's table. The other tables leave these figures out, so that each stands once.
+SUMMARY = (*THROUGHPUT[:3], THROUGHPUT[5])
+MAIN = (*THROUGHPUT[:4], THROUGHPUT[5], MEDIANS[0], MEDIANS[2])  # These get ratios to the closest stores.
 DRAWN = (*THROUGHPUT[:3], THROUGHPUT[5], MEDIANS[1], MEDIANS[3])
 
 
@@ -139,7 +140,7 @@ def tables_of(results: Results) -> dict[str, Table]:
     compared = (*THROUGHPUT, *MEDIANS, *WITH_READERS, *FAILOVERS)
     return {
         "summary": _summary(results),
-        "closest": _ratios(closest, SUMMARY, lambda ratios: rounded(median(ratios))),
+        "closest": _ratios(closest, MAIN, lambda ratios: rounded(median(ratios))),
         "throughput": _figures(results, shared(*THROUGHPUT)),
         "latency": _figures(results, (*MEDIANS, *TAILS)),
         "ratios": _ratios(results, compared if "baseline" in results.rounds else shared(*compared), cell),
@@ -169,8 +170,6 @@ def _summary(results: Results) -> Table:
     """Return the main medians, with a row for each store."""
 
     def text(store: str, measure: Measure) -> str:
-        if results.falls_behind(store, measure.workload):
-            return FALLS_BEHIND
         values = [value for value in results.values(store, measure) if value is not None]
         return rounded(median(values)) if values else "-"
 

@@ -128,7 +128,7 @@ def field_table(head: str, title: str, rows: list[Row], shown: dict[str, list[Ro
     own, notes = rows, []
     for earlier in sorted(shown, key=lambda each: -len(set(shown[each]) & set(rows))):
         shared = [row for row in own if row in shown[earlier]]
-        if len(shared) >= SHARED_ROWS_MIN:
+        if len(shared) >= SHARED_ROWS_MIN or (shared and shared == rows):
             own = [row for row in own if row not in shared]
             anchor = re.sub(r"[^\w -]", "", earlier.lower()).replace(" ", "-")
             notes.append(f"As in [{earlier}](#{anchor}): {', '.join(name for name, _, _ in shared)}.")

@@ -133,6 +133,21 @@ def test_a_deletion_without_a_tombstone_says_that_copies_may_hold_expired_events
     assert [(code, "copies" in errors) for code, _, errors in results] == [*[(0, True)] * 2, (1, True), (0, False)]
 
 
+@pytest.mark.parametrize("words", ["delete", "erase --all"])
+def test_a_mistyped_name_is_not_reported_as_deleted_where_events_have_expired(run, store, monkeypatch, words):
+    monkeypatch.setattr(retention, "STEP_US", 100_000)
+    store.set_retention("default", max_age=timedelta(milliseconds=1))
+    until(lambda: store.version("person") == 0)
+    store.set_retention("default", max_age=None)
+    store.append("person", NewEvent("Said", b"1"))
+
+    code, output, errors = run(*words.split(), "persno", "--yes")
+
+    assert (code, output, "check the spelling" in errors) == (0, "persno does not exist\n", True)
+    assert json.loads(run("--json", *words.split(), "presno", "--yes")[1])["version"] == 0
+    assert "its tombstone is version 2" in run(*words.split(), "person", "--yes")[1]
+
+
 @pytest.mark.slow
 def test_an_export_warns_if_a_whole_stream_or_partition_has_expired(run, store, monkeypatch):
     monkeypatch.setattr(retention, "STEP_US", 300_000)

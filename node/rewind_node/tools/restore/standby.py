@@ -37,7 +37,8 @@ REPEAT_INTERVAL_S = 60.0  # Warnings about being left behind are repeated this o
 class Standby:
     """A standby whose first restore is done. It outlasts outages, pruned chains and a new secret in its key file.
 
-    `problem` says why its recovery point does not advance, as of the last step, or is "".
+    `problem` says why its recovery point does not advance, as of the last step, or is "". `quiet_s` is the time for
+    which no recovery point had come before a restart.
     """
 
     def __init__(
@@ -47,6 +48,7 @@ class Standby:
         read_keys: Callable[[], Sequence[BackupKey]],
         output: Output,
         clock_s: Callable[[], float],
+        quiet_s: float = 0,
     ) -> None:
         self.problem = ""
         self._restorer = restorer
@@ -54,7 +56,8 @@ class Standby:
         self._read_keys = read_keys
         self._output = output
         self._clock_s = clock_s
-        self._advanced_s = self._listed_s = clock_s()
+        self._listed_s = clock_s()
+        self._advanced_s = self._listed_s - quiet_s
         self._pause_s = QUIET_S
         self._has_failed = False
         self._warned_s: dict[str, float] = {}

@@ -71,6 +71,9 @@ def test_a_standby_and_a_backup_go_on_and_lose_the_erased_data(make_cluster, tmp
 
 
 def test_a_recovered_cluster_goes_back_to_the_last_release_and_comes_again(make_cluster, tmp_path):
+    def is_only_paused():
+        return ["paused" in line for line in cluster.status()["attention"]] == [True]
+
     cluster = make_cluster(1, 1).serve()
     must(cluster, "context", "retention", "default", "--max-events", "5", "--yes")
     must(cluster, "group", "reset", "booking", "--to", "start")
@@ -81,11 +84,12 @@ def test_a_recovered_cluster_goes_back_to_the_last_release_and_comes_again(make_
     cluster.stop()
 
     cluster._program = last_release(tmp_path / "release")
-    assert "all is well" in must(cluster.serve(), "status", "--wait")
+    cluster.serve()
+    until(is_only_paused)
     cluster.stop()
     cluster._program = PROGRAM
     cluster.serve()
 
-    until(lambda: ["paused" in line for line in cluster.status()["attention"]] == [True])
+    until(is_only_paused)
     must(cluster, "context", "retention", "default", "--max-age", "never", "--max-events", "never")
     assert "all is well" in must(cluster, "status", "--wait")

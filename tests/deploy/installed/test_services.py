@@ -160,6 +160,10 @@ def test_all_services_are_upgraded_from_the_last_release_and_rolled_back_without
             assert switch(OLD_VERSION, [*nodes[::-1], other]) == 0
             check(OLD_VERSION)
 
+            other.shell("sed -i 's,^ExecStart=,&/bin/false ,' /etc/systemd/system/rewind-standby.service")
+            other.shell("systemctl daemon-reload")
+            assert switch(VERSION, [other]) != 0, "a service that no longer starts must end the upgrade"
+
         assert stored_streams(other) == sorted(streams)
 
 

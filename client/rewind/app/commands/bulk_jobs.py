@@ -2,13 +2,16 @@
 
 It takes the commands in *groups*. Within a group each stream has a coroutine, which runs that stream's commands in
 their order, in shared appends. So `decide` runs on no state on which `execute` would not run it.
+
+A command may run out of time only because of the others: their folds take the thread, and their events use up a rate
+limit. So the job fails for lack of time only after the command has also failed alone, as it would in a loop.
 """
 
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -26,11 +29,13 @@ from rewind.app.commands.requests import Request, add_advice, on_state
 from rewind.app.commands.shared_appends import Share
 from rewind.app.commands.stream_commands import Result
 from rewind.arguments import check_stream, check_timeout
-from rewind.errors import InvalidArgument, OutcomeUnknown, RewindError
+from rewind.errors import DeadlineExceeded, InvalidArgument, OutcomeUnknown, Overloaded, RewindError, Unavailable
 
 FIRST_GROUP_COMMANDS = 16
 GROUP_COMMANDS_MAX = 256  # Groups of half the size reach 0.86 of the speed.
 GROUP_S = 0.2  # A group's streams are locked while it runs, so its folds and decisions should take about this long.
+
+_OUT_OF_TIME = (DeadlineExceeded, Overloaded, Unavailable)  # These have written nothing.
 
 
 class BulkFailed(RewindError):  # noqa: N818 - public names have no "Error" suffix
@@ -68,6 +73,9 @@ class _BulkDeadline(Deadline):
             self._excused_s = self._job.excused_s
             self.begin_again()
 
+    def reset(self) -> None:
+        self._excused_s = -1.0
+
     @property
     def end_s(self) -> float:
         return self._end_s + self._job.excused_s - self._excused_s
@@ -96,6 +104,7 @@ class BulkJob[S, E, T]:
         self._timeout_s = timeout_s
         self._outcomes: list[Outcome[S, E] | None] = []
         self._errors: dict[int, Exception] = {}
+        self._size_max = GROUP_COMMANDS_MAX
 
     async def run(self, commands: Iterable[tuple[str, T, str | UUID]]) -> list[Outcome[S, E]]:
         """Return the outcomes of the commands, or raise `BulkFailed` after the first group with an error."""
@@ -104,20 +113,48 @@ class BulkJob[S, E, T]:
         rest, size = iter(commands), FIRST_GROUP_COMMANDS
         while not self._errors and (group := self._next_group(rest, size)):
             began_s = time.thread_time() + self.excused_s
-            await self._runtime.run_all([partial(self._run_stream, *each) for each in group.items()])
+            await self._run_side_by_side(group)
+            await self._repeat_alone(group, size)
             share = GROUP_S / max(time.thread_time() + self.excused_s - began_s, GROUP_S / 4)
-            size = max(1, min(int(size * share), GROUP_COMMANDS_MAX))
+            size = max(1, min(int(size * share), self._size_max))
         if self._errors:
             raise BulkFailed(self._outcomes, self._errors) from self._errors[min(self._errors)]
         return [outcome for outcome in self._outcomes if outcome]
 
-    def _next_group(self, rest: Iterator[Any], size: int) -> dict[str, deque[_Command]]:
+    async def _run_side_by_side(self, group: dict[str, list[_Command]]) -> None:
+        await self._runtime.run_all([partial(self._run_stream, name, deque(each)) for name, each in group.items()])
+
+    async def _repeat_alone(self, group: dict[str, list[_Command]], size: int) -> None:
+        """Give the streams whose commands have run out of time a turn of their own, until a command fails for good."""
+        tries = Counter[int]()
+        while self._errors and isinstance(error := self._errors[first := min(self._errors)], _OUT_OF_TIME):
+            allowed = int(len(group) > 1)
+            if isinstance(error, Overloaded) and error.limit == "rate":
+                # The limit lets an append pass, and holds later ones until it is paid for. A loop would have waited
+                # once for each of its commands. Smaller groups also leave room for the context's other writers.
+                allowed += sum(map(bool, self._outcomes[-2 * GROUP_COMMANDS_MAX :]))
+                self._size_max = size // 2
+            left = {
+                stream: commands[place:]
+                for stream, commands in group.items()
+                for place, each in enumerate(commands)
+                if each.number == first
+            }
+            if not left or tries[first] >= allowed:
+                return
+            tries[first] += 1
+            del self._errors[first]
+            for each in chain(*left.values()):
+                each.deadline.reset()
+            await self._run_side_by_side(left)
+
+    def _next_group(self, rest: Iterator[Any], size: int) -> dict[str, list[_Command]]:
         """Return the next commands by stream. A bad one, or an error of the iterator, ends the group and the job."""
-        group: dict[str, deque[_Command]] = {}
+        group: dict[str, list[_Command]] = {}
         try:
             for command in islice(rest, size):
                 stream, checked = self._checked(command)
-                group.setdefault(stream, deque()).append(checked)
+                group.setdefault(stream, []).append(checked)
                 self._outcomes.append(None)
         except Exception as error:  # noqa: BLE001 - raised once the earlier commands have run
             self._outcomes.append(None)
@@ -190,7 +227,8 @@ class BulkJob[S, E, T]:
                 raise_if_interrupt(error)
                 return [*results, error]
             results.append(result)
-            if not isinstance(result, Share) or result.refusal:
+            # A no-op in another caller's append would have no answer if that failed, while its successor had an error.
+            if not isinstance(result, Share) or result.refusal or (place == 1 and not result.has_events):
                 break
         return results
 

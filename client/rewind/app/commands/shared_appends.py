@@ -218,6 +218,11 @@ class Share[S]:
     ) -> None:
         self._append, self._tip, self._draft, self.refusal, self._has_key = append, tip, draft, refusal, has_key
 
+    @property
+    def has_events(self) -> bool:
+        """Whether the command writes anything."""
+        return self._draft is not None
+
     async def outcomes(self, runtime: Runtime, deadline: Deadline) -> list[Outcome[S, Any]] | None:
         """Wait for the append, and return the command's outcome or raise its error. None means to decide again."""
         tip, draft, refusal, self.refusal = self._tip, self._draft, self.refusal, None

@@ -2,15 +2,18 @@
 
 import asyncio
 import pickle
+import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from app_examples.domain import CODEC, Added, RefusedError, append, commands_on, evolve
+from app_examples.domain import CODEC, WAIT_S, Added, RefusedError, add, append, commands_on, evolve
 
-from rewind import InvalidArgument, OutcomeUnknown, StorageFull, connect_async
-from rewind.app import AsyncCommands, BulkFailed
+from rewind import InvalidArgument, OutcomeUnknown, StorageFull, Unavailable, connect_async
+from rewind.app import AsyncCommands, BulkFailed, Commands
+from rewind.app.base import deadline
 from rewind.app.commands import bulk_jobs, shared_appends, stream_commands
 
 COMMANDS = [(f"s{number % 5}", number, f"id-{number}") for number in range(23)]
@@ -196,3 +199,76 @@ def test_it_works_with_asyncio(url, store):
 
     assert comparable(asyncio.run(run())) == comparable(commands_on(store).execute_each(adding, COMMANDS))
     assert numbers(store, "s0") == [0, 5, 10, 15, 20]
+
+
+@pytest.mark.parametrize("has_asyncio", [False, True])
+def test_slow_folds_do_not_use_up_the_timeout_of_the_others(url, store, monkeypatch, has_asyncio):
+    def slow(state, event):
+        clock.append(0.4 * WAIT_S)
+        return evolve(state, event)
+
+    async def run():
+        async with connect_async(url) as own:
+            await AsyncCommands(own, CODEC, list, slow).execute_each(adding, job, timeout=WAIT_S)
+
+    clock, job, now_s = [], COMMANDS[:5], deadline.now_s
+    for stream, *_ in job:
+        append(store, stream, -1)
+    monkeypatch.setattr(deadline, "now_s", lambda: now_s() + sum(clock))
+
+    asyncio.run(run()) if has_asyncio else Commands(store, CODEC, list, slow).execute_each(adding, job, timeout=WAIT_S)
+
+    assert stored(store) == [-1] * 5 + list(range(5))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("streams", [1, 8])
+def test_a_rate_limit_that_a_loop_would_wait_for_ends_no_job(memory, url, store, monkeypatch, streams):
+    for name in "FIRST_GROUP_COMMANDS", "GROUP_COMMANDS_MAX":
+        monkeypatch.setattr(bulk_jobs, name, 200)
+    limit = ["context", "limit", url.rpartition("/")[2], "--rate", "80KB"]
+    subprocess.run([sys.executable, "-m", "rewind", *limit], env={"REWIND_SERVERS": memory.url}, check=True)
+
+    commands_on(store).execute_each(adding, [(f"s{n % streams}", n, str(n)) for n in range(230)], timeout=1)
+
+    assert (stored(store), numbers(store, "s0")) == (list(range(230)), list(range(0, 230, streams)))
+
+
+def test_an_outage_of_the_source_is_no_command_to_repeat(store):
+    def source():
+        yield from COMMANDS[:3]
+        raise Unavailable("the source is another store")
+
+    with pytest.raises(BulkFailed) as raised:
+        commands_on(store).execute_each(adding, source())
+
+    assert (list(raised.value.errors), stored(store)) == ([3], [0, 1, 2])
+
+
+def test_a_no_op_in_another_caller_s_append_is_not_left_out_before_a_failure(memory, url, monkeypatch):
+    async def run():
+        async with connect_async(url) as own:
+            commands = AsyncCommands(own, CODEC, list, evolve)
+            await commands.load("s")
+            with memory.outcome_unknown(written=False):
+                async with commands._executor._cache.borrow(commands._executor.runtime, ["s"], lambda *_: 1) as held:
+                    calls = (
+                        commands.execute("s", add(1), timeout=0.5),
+                        commands.execute_each(unless_there, job, timeout=0.5),
+                    )
+                    answers = asyncio.gather(*calls, return_exceptions=True)
+                    while len(held.locks["s"].waiters) < 2:  # noqa: ASYNC110 - no event tells of a waiter
+                        await asyncio.sleep(0)
+                return await answers
+
+    def unless_there(state, number):
+        return [] if Added(number) in state else [Added(number)]
+
+    for module in shared_appends, stream_commands:
+        monkeypatch.setattr(module, "OPEN_S", WAIT_S)
+    monkeypatch.setattr(shared_appends, "SPREAD_S", WAIT_S)
+    job = [("s", number, str(number)) for number in (1, 2)]
+
+    _, failure = asyncio.run(run())
+
+    assert all(failure.outcomes[: min(failure.errors)])

@@ -69,8 +69,8 @@ class Coder[E]:
         return self.names[cls]
 
     def names_read_as(self, cls: type) -> set[str]:
-        """Return the stored name of a class, and the old ones that are simply read as that class."""
-        return {self.name_of(cls), *(name for name, entry in self._entries.items() if entry.how is cls)}
+        """Return the stored name of a class, and the others that a conversion or a repair may read as that class."""
+        return {self.name_of(cls), *(name for name, each in self._entries.items() if each.may_give(frozenset({cls})))}
 
     def encode_and_read(
         self, value: E, event_id: UUID | None, metadata: Metadata, stream: str = "", version: int = 0

@@ -58,14 +58,15 @@ async def load_past[S, E](
             f"stream {stream!r} is at version {search.newest_version}, so it has no state as of version {version}: "
             "give a lower one, or none for the current state"
         )
-    if search.has_imported_gap and not model.partial:
+    before = search.found.version + 1 if search.found else None
+    entry = await Loader(runtime, model, deadline).load_whole(stream, before) if before else None
+    if search.has_imported_gap and not model.partial and not (entry and entry.is_closed):
         text = f"stream {stream!r} has lost its first events before it was imported"
         raise EventsDeleted(f"{text}: give partial=True if the rest is enough", 1)
-    if not search.found:
+    if not (search.found and entry):
         if search.oldest_version > 1:
             raise _lost(stream, search.oldest_version)
         return Outcome((), model.initial(), 0, reader.token)
-    entry = await Loader(runtime, model, deadline).load_whole(stream, search.found.version + 1)
     if entry.position != search.found.position:  # It was deleted between the two reads.
         raise _lost(stream, None)
     return Outcome((), entry.state(), entry.version, entry.token)

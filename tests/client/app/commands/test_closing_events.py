@@ -1,12 +1,12 @@
 """With `begins_at`, a fold begins at a closing event, and gives what a whole fold would."""
 
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from app_examples.domain import CODEC, Added, add, append, refuse
 
-from rewind import EventsDeleted, InvalidArgument
+from rewind import EventsDeleted, InvalidArgument, NewEvent
 from rewind.app import Codec, Commands, Reactor, Timer, Timers
 from rewind.app.commands import closing_events, entries, folding
 
@@ -120,3 +120,30 @@ def test_what_is_gone_before_a_closing_event_does_not_matter_but_that_event_does
 def test_wrong_options_are_refused(store, options):
     with pytest.raises(InvalidArgument):
         Commands(store, CODEC, int, max, **options)
+
+
+@pytest.mark.parametrize("is_split", [False, True])
+def test_a_closing_event_of_an_old_type_stays_one_through_its_conversion(store, is_split):
+    def convert(data):
+        return [Added(100), Carried(data["sum"] - 1), Added(1)] if is_split else Carried(data["sum"])
+
+    def load():
+        codec = Codec(Added | Carried, old={"Summed": convert})
+        return Commands(store, codec, int, lambda total, each: total + astuple(each)[0], begins_at=Carried).load("s")
+
+    append(store, "s", 1, 2)
+    store.append("s", NewEvent("Summed", b'{"sum":3}'))
+    append(store, "s", 4)
+
+    assert load().state == 7
+    store.truncate_stream("s", 3)
+    assert load().state == 7
+
+
+def test_a_past_state_after_a_closing_event_needs_nothing_that_was_lost_before_an_import(make, store):
+    store.append("s", [Codec(Added | Carried).encode(each) for each in (Added(1), Carried(5), Added(1), Added(1))])
+    store.append("s", NewEvent("$truncated", b'{"before":5}', metadata={"time": "2026-01-01T00:00:00Z"}))
+
+    assert (make().load("s").state, make().load("s", version=3).state) == (7, 6)
+    with pytest.raises(EventsDeleted, match="before it was imported"):
+        make().load("s", version=1)

@@ -9,7 +9,7 @@ limit. So the job fails for lack of time only after the command has also failed 
 
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from itertools import chain, islice
 from typing import Any, NamedTuple
@@ -111,7 +111,9 @@ class BulkJob[S, E, T]:
         if not isinstance(commands, Iterable) or isinstance(commands, str):  # type: ignore[redundant-expr]
             raise InvalidArgument("commands must give a tuple (stream, item, id) for each command")
         rest, size = iter(commands), FIRST_GROUP_COMMANDS
-        while not self._errors and (group := self._next_group(rest, size)):
+        while not self._errors and (
+            group := self._next_group(rest, size, is_lazy=not isinstance(commands, Collection))
+        ):
             began_s = time.thread_time() + self.excused_s
             await self._run_side_by_side(group)
             await self._repeat_alone(group, size)
@@ -148,7 +150,7 @@ class BulkJob[S, E, T]:
                 each.deadline.reset()
             await self._run_side_by_side(left)
 
-    def _next_group(self, rest: Iterator[Any], size: int) -> dict[str, list[_Command]]:
+    def _next_group(self, rest: Iterator[Any], size: int, *, is_lazy: bool) -> dict[str, list[_Command]]:
         """Return the next commands by stream. A bad one, or an error of the iterator, ends the group and the job."""
         group: dict[str, list[_Command]] = {}
         try:
@@ -156,6 +158,8 @@ class BulkJob[S, E, T]:
                 stream, checked = self._checked(command)
                 group.setdefault(stream, []).append(checked)
                 self._outcomes.append(None)
+                if is_lazy and isinstance(command[1], Iterator):  # The next step of `groupby` would empty this item.
+                    break
         except Exception as error:  # noqa: BLE001 - raised once the earlier commands have run
             self._outcomes.append(None)
             self._fail(len(self._outcomes) - 1, error)

@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from itertools import groupby
 
 import pytest
 from app_examples.domain import CODEC, WAIT_S, Added, RefusedError, add, append, commands_on, evolve
@@ -272,3 +273,11 @@ def test_a_no_op_in_another_caller_s_append_is_not_left_out_before_a_failure(mem
     _, failure = asyncio.run(run())
 
     assert all(failure.outcomes[: min(failure.errors)])
+
+
+def test_an_item_that_is_an_iterator_is_decided_before_the_source_goes_on(store):
+    job = ((f"s{tens}", rows, "import") for tens, rows in groupby(range(30), lambda number: number // 10))
+
+    commands_on(store).execute_each(lambda _, rows: [*map(Added, rows)], job)
+
+    assert stored(store) == list(range(30))

@@ -48,7 +48,7 @@ class Beginning:
 
     def __init__(self, model: Model[Any, Any], needed: NeededIds, deadline: Deadline) -> None:
         self.found: Event | None = None
-        self.version = 0
+        self.version = self.newest_at = 0
         self._model, self._needed, self._deadline = model, needed, deadline
         self._ids_since: float | None = None
         self._is_closed = False
@@ -57,7 +57,7 @@ class Beginning:
         """Look at the next event, and return whether to stop."""
         self.version = event.version
         if self._ids_since is None:
-            self._ids_since = self._needed.since(event.timestamp)
+            self._ids_since, self.newest_at = self._needed.since(event.timestamp), event.timestamp
         if event.timestamp <= self._ids_since:
             if not self._is_closed:
                 self._is_closed = event.type in self._model.closing_types and self._model.is_closing(event)

@@ -130,6 +130,7 @@ class Folded[S]:
     version: int = 0
     first_version: int = 0
     began_at: int = 0  # the timestamp at which the fold began, if it has left out earlier events and their command IDs
+    newest_at: int = 0  # that of the stream's newest event then, which an interrupted fold has not reached
     position: int = 0  # that of the last event; unlike a version, it is used again only after a revert of the disks
     timestamp: int = 0  # that of the last event
     token: str | None = None  # that of the last read

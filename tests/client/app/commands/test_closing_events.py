@@ -6,8 +6,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from app_examples.domain import CODEC, Added, add, append, refuse
 
-from rewind import EventsDeleted, InvalidArgument, NewEvent
+from rewind import EventsDeleted, InvalidArgument, NewEvent, Unavailable
 from rewind.app import Codec, Commands, Reactor, Timer, Timers
+from rewind.app.base.deadline import Deadline
 from rewind.app.commands import closing_events, entries, folding
 
 AT = datetime(2999, 1, 1, tzinfo=UTC)
@@ -147,3 +148,20 @@ def test_a_past_state_after_a_closing_event_needs_nothing_that_was_lost_before_a
     assert (make().load("s").state, make().load("s", version=3).state) == (7, 6)
     with pytest.raises(EventsDeleted, match="before it was imported"):
         make().load("s", version=1)
+
+
+def test_a_retry_with_an_id_continues_a_fold_that_the_deadline_has_interrupted(make, store, folded, monkeypatch):
+    for each in add(1), close, add(*[1] * 30):
+        make().execute("s", each)
+    append(store, "s", 1)
+    closing, newest = (event for event in store.read("s") if event.version in (4, 35))
+    commands = make(newest.time - closing.time - timedelta(microseconds=1))
+    monkeypatch.setattr(folding, "SLICE_NS", 0)
+    monkeypatch.setattr(Deadline, "has_passed", property(lambda _: len(folded) >= 10))
+
+    with pytest.raises(Unavailable, match="a retry continues"):
+        commands.execute("s", add(1), id="a")
+    monkeypatch.undo()
+
+    assert commands.execute("s", add(1), id="a").state == 33
+    assert folded.count(Carried(1)) == 1

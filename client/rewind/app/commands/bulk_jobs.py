@@ -10,6 +10,7 @@ limit. So the job fails for lack of time only after the command has also failed 
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import chain, islice
 from typing import Any, NamedTuple
@@ -20,7 +21,7 @@ from rewind.app.base.deadline import Deadline
 from rewind.app.base.interrupts import raise_if_interrupt
 from rewind.app.base.logs import describe
 from rewind.app.base.overlapping import overlapping
-from rewind.app.base.runtimes import now_s
+from rewind.app.base.runtimes import now_s, resolve
 from rewind.app.codec import Metadata
 from rewind.app.commands.cache import Borrowed
 from rewind.app.commands.executor import Executor
@@ -43,7 +44,7 @@ class BulkFailed(RewindError):  # noqa: N818 - public names have no "Error" suff
 
     Attributes:
         outcomes: For each command that the call has taken from its argument, the outcome if it has succeeded, and
-            otherwise None. The call has not taken or run any further command.
+            otherwise None. A no-op or a repetition succeeds without a write. No further command was taken or run.
         errors: The error of each command that was refused or has failed, by its index. Only a command whose error is
             `OutcomeUnknown` may have been written. A command with neither an outcome nor an error has written nothing.
     """
@@ -142,13 +143,20 @@ class BulkJob[S, E, T]:
                 for place, each in enumerate(commands)
                 if each.number == first
             }
-            if not left or tries[first] >= allowed:
+            if not left or tries[first] >= allowed or not await self._is_available(*left):
                 return
             tries[first] += 1
             del self._errors[first]
             for each in chain(*left.values()):
                 each.deadline.reset()
             await self._run_side_by_side(left)
+
+    async def _is_available(self, stream: str) -> bool:
+        """Return whether a stream's partition answers soon. In an outage, a second try would double the job's wait."""
+        with suppress(*_OUT_OF_TIME):
+            await resolve(self._executor.runtime.store.version(stream, timeout=self._timeout_s / 5))
+            return True
+        return False
 
     def _next_group(self, rest: Iterator[Any], size: int, *, is_lazy: bool) -> dict[str, list[_Command]]:
         """Return the next commands by stream. A bad one, or an error of the iterator, ends the group and the job."""

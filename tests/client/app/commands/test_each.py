@@ -235,6 +235,20 @@ def test_a_rate_limit_that_a_loop_would_wait_for_ends_no_job(memory, url, store,
     assert (stored(store), numbers(store, "s0")) == (list(range(230)), list(range(0, 230, streams)))
 
 
+def test_no_command_is_tried_again_in_an_outage(memory, store, monkeypatch):
+    async def counted(job, group):
+        groups.append(list(group))
+        await run(job, group)
+
+    groups, run = [], bulk_jobs.BulkJob._run_side_by_side
+    monkeypatch.setattr(bulk_jobs.BulkJob, "_run_side_by_side", counted)
+
+    with memory._turn_lock, pytest.raises(BulkFailed):
+        commands_on(store).execute_each(adding, COMMANDS[:2], timeout=0.1)
+
+    assert groups == [["s0", "s1"]]
+
+
 def test_an_outage_of_the_source_is_no_command_to_repeat(store):
     def source():
         yield from COMMANDS[:3]

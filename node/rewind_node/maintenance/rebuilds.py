@@ -62,7 +62,10 @@ def _set_pace(replica: DataPartition, pace: _Pace) -> None:
 
 
 class _Phase(Enum):
-    """The phases of a rebuild, in their order. `Rebuilds._advance` moves a replica from one to the next."""
+    """The phases of a rebuild, which `Rebuilds._advance` chooses in each turn.
+
+    `RECENT` may be skipped or repeated. A rebuild returns to `BACKLOG` whenever a copy of the log is arriving.
+    """
 
     # The log that the replica had, or that is still being copied to it, is applied in slices.
     BACKLOG = auto()

@@ -72,7 +72,7 @@ class Codec[E]:
     """
 
     types: tuple[str, ...]
-    """All stored names, the old ones included, except those that `only` has left out."""
+    """All stored names, also old ones and those that `old` skips, except those that `only` has left out."""
     skipped_types: frozenset[str]
     """The stored names for which `decode` returns None."""
     accepts_erased: bool

@@ -17,6 +17,8 @@ function newEventsState() {
   };
 }
 
+// Every page has `events`, each of which gets a row. A group's two pages are its unsettled and its parked events, and
+// may include deleted ones, which have no `stream`. See `readGroup` and `groupRows` in groups.js.
 const eventsOf = pages => pages.flatMap(page => page.events);
 
 function eventsQuery() {

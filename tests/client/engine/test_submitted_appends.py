@@ -84,6 +84,20 @@ async def test_appends_share_one_task_which_ends_when_the_store_closes(memory, m
     assert [task.done() for task in seen] == [True]
 
 
+@pytest.mark.asyncio
+async def test_a_cancelled_guard_waits_only_for_the_appends(memory, monkeypatch):
+    monkeypatch.setattr("rewind.engine.loop.GUARD_MIN_US", 3_600_000_000)
+    async with rewind.connect_async(memory.url) as store:
+        before = asyncio.all_tasks()
+        future = await store.submit(uuid4().hex, rewind.NewEvent("T", b""))
+        (guard,) = asyncio.all_tasks() - before
+
+        guard.cancel()
+        await guard
+
+        assert future.result().version == 1
+
+
 def test_only_an_error_that_nobody_has_retrieved_is_logged(memory, caplog):
     with rewind.connect(memory.url) as store:
         futures = [store.submit(f"s-{number}", rewind.NewEvent("T", b""), 7) for number in range(3)]

@@ -76,10 +76,10 @@ async def _append(clients: Sequence[Client], task: AppendTask) -> RunStats:
     pool = ConnectionPool(clients, task.pace.in_flight)
 
     def direct(number: int) -> Operation:
-        return "append", len(events), clients[0].append(f"{task.events.tag}-{number}", events)
+        return "append", len(events), clients[0].append(f"{task.events.prefix}-{number}", events)
 
     def pooled(number: int) -> Operation:
-        return "append", len(events), pool.start(lambda client: client.append(f"{task.events.tag}-{number}", events))
+        return "append", len(events), pool.start(lambda client: client.append(f"{task.events.prefix}-{number}", events))
 
     return await Driver(task.pace).run(direct if len(clients) == 1 else pooled)
 

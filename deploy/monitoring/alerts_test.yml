@@ -293,7 +293,7 @@ tests:
               runbook_url: docs/operate/runbook.md#a-backup-fails
       - {alertname: RewindBackupFails, eval_time: 25m, exp_alerts: []}
 
-  - name: a host with a majority is told, but not while the replicas are quickly spread
+  - name: a host with a majority fires, but not while the replicas are quickly spread
     interval: 1m
     input_series:
       - {series: 'rewind_alert_lines{job="rewind", instance="a", topic="host"}', values: "1x30"}
@@ -443,7 +443,7 @@ tests:
               summary: "the context orders stores over 90 % of its limit: `rewind context usage`"
               runbook_url: docs/operate/runbook.md#space-runs-out-or-deleted-data-stays
 
-  - name: a standby that is stopped, left behind or replaced by a node is told, and a restart or a short outage is not
+  - name: a standby that is stopped, left behind or replaced by a node fires, and a restart or a short outage does not
     interval: 1m
     input_series:
       - {series: 'up{job="standby-rewind", instance="fine"}', values: "1x5 0 1x40"}

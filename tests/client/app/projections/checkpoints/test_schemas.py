@@ -53,7 +53,7 @@ def test_each_call_from_another_schema_is_refused_and_a_new_name_is_not(store, a
             call(make(other))
     with pytest.raises(InvalidArgument, match="a new name and new tables"):
         make(other).wait_for(token)
-    make(other, "anew").catch_up()
+    make(other, "fresh").catch_up()
     make(built).catch_up()
 
     assert numbers(admin, "public") == numbers(admin, "green") == [1, 2]

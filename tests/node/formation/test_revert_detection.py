@@ -244,12 +244,12 @@ def test_a_node_that_goes_back_with_its_memory_begins_another_incarnation(cluste
     write(cluster, "early")
     cluster.turns(WITNESSED_MS)
     counts, detector = reverted.state.write_counts, reverted.core.handshake._reverts
-    history, run = counts.history, detector._run
+    history, incarnation = counts.history, detector._incarnation
     write(cluster, "lost")
     cluster.turns(WITNESSED_MS)
 
     witness.crash()
-    counts.history, detector._run = history, run
+    counts.history, detector._incarnation = history, incarnation
     for number in range(4):
         write(cluster, f"catching up {number}")
         cluster.turns(1000)

@@ -43,7 +43,6 @@ def delete_progress_after_rollback(store: NodeStore) -> None:
     """Delete all rows if an older version has run since they were written. A node calls this at its start."""
     if not store.engine.has_version_mark and not may_hide_rows(store):
         delete_records(store, KEY_PREFIX)
-        store.commit()
         store.engine.has_version_mark = True
         store.engine.commit_without_journal()  # The journal does not hold the mark.
 

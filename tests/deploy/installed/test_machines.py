@@ -178,14 +178,16 @@ def test_a_node_does_nothing_that_the_unit_forbids(machines: Machines) -> None:
     machines.start("a.example")
 
     assert code == 0
-    assert_confined((node.root / "tmp/trace").read_text("utf-8"), UNIT, {"fdatasync", "accept4"}, "/var/lib/rewind/")
+    trace = (node.root / "tmp/trace").read_text("utf-8")
+    assert_confined(trace, UNIT, {"fdatasync", "accept4", "mincore"}, "/var/lib/rewind/")
 
 
 def assert_confined(trace: str, unit: Path, expected_calls: set[str], writable: str) -> None:
-    allowed, denied = unit_words("SystemCallFilter", unit)
+    *allowed, denied = unit_words("SystemCallFilter", unit)
     calls = set(re.findall(r"^\d+ +(\w+)\(", trace, re.MULTILINE))
     written = re.findall(r'openat\(AT_FDCWD, "([^"]+)", O_(?:WRONLY|RDWR)', trace)
-    assert expected_calls <= calls <= system_calls(allowed) - system_calls(denied.removeprefix("~"))
+    permitted = set().union(*map(system_calls, allowed)) - system_calls(denied.removeprefix("~"))
+    assert expected_calls <= calls <= permitted
     assert set(re.findall(r"socket\((AF_\w+)", trace)) <= set(unit_words("RestrictAddressFamilies", unit))
     assert re.findall(r"mmap\(.*PROT_WRITE\|PROT_EXEC|mprotect\(.*PROT_EXEC", trace) in ([], [PAGE_OF_CTYPES])
     assert [path for path in written if not path.startswith((writable, "/dev/null"))] == []

@@ -226,6 +226,41 @@ def test_forget_erases_a_split_event_and_its_tombstone_covers_the_field(store, o
     assert (tombstone.covers(1, "name"), tombstone.covers(2, "name")) == (True, False)
 
 
+def test_a_tombstone_spares_another_owners_field_that_a_second_class_nests_differently(store):
+    @dataclass
+    class Name:
+        text: str = ""
+
+    @dataclass
+    class Gifted:
+        customer: int
+        friend: int
+        name: Name
+        friend_name: str = ""
+
+    @dataclass
+    class Shipped:
+        customer: int
+        name: dict[str, Name]
+
+    codec = Codec(
+        Gifted | Shipped,
+        old={"Given": lambda data: Gifted(7, 8, Name(data.get("who", "")), data.get("whom", ""))},
+        tags={"customer": "customer", "friend": "customer"},
+        personal={
+            Gifted: {"name.text": "customer", "friend_name": "friend"},
+            Shipped: {"name.home.text": "customer"},
+            "Given": {"who": "customer", "whom": "friend"},
+        },
+    )
+    store.append("s", NewEvent("Given", b'{"customer": 7, "friend": 8, "who": "Ada", "whom": "Bob"}'))
+
+    commands(store, codec).forget("customer:8")
+
+    tombstone = codec.decode([*store.read("s")][-1])
+    assert (tombstone.covers(1, "friend_name"), tombstone.covers(1, "name.text")) == (True, False)
+
+
 def test_forget_erases_the_tag_that_repeats_a_field_of_one_part(store):
     @dataclass
     class Billed:

@@ -236,7 +236,9 @@ class Model:
                 values = {getattr(part, each) for part in record.parts for each in OWNERS}
                 values |= {record.origin.correlation} if self.options.has_personal_metadata else set()
                 theirs = {each for each in values if each and each.startswith(f"secret{person}")}
-                if record.type == "Noted" and person not in named:
+                if record.type == "Noted" and stream.customers() == {person}:  # It is theirs, whatever it quotes.
+                    record.parts = [part._replace(full_name=None) for part in record.parts]
+                elif record.type == "Noted" and person not in named:
                     kept |= theirs
                     continue
                 erased |= theirs

@@ -27,6 +27,10 @@ def old(tenant, random):
 def old_timers(tenant, random):
     """Set a timer as 0.13.0 did, whose `$timers` events had all inherited metadata, also what is personal."""
     name = random.choice(list(SOURCES))
+    try:
+        tenant.model.state(tenant.model.streams[name])
+    except LostBeginningError:  # No command could have set it.
+        return
     timer, at = f"once:{SOURCES[name]}", tenant.model.now + timedelta(seconds=random.randrange(7200))
     data, correlation = json.dumps({timer: at.isoformat()}).encode(), tenant.run.new_secret(SOURCES[name])
     event = NewEvent("$timers", data, metadata={"correlation_id": correlation})
@@ -68,6 +72,9 @@ def erase(tenant, random):
     stream, is_whole = tenant.model.streams[random.choice(list(SOURCES))], random.random() < 0.3
     if tenant.model.options.accepts_erased and stream.records:
         records = stream.records if is_whole else [random.choice(stream.records)]
+        needs_closing = stream.timers and stream.is_cut and not (is_whole or tenant.model.options.is_partial)
+        if needs_closing and records[0].type == "Closed":  # Its timers would have no state, and rightly fail for ever.
+            return
         versions = rewind.ALL if is_whole else [records[0].version]
         tenant.run.log(f"  {stream.name}: {versions}")
         tenant.application.other.store.erase(stream.name, versions)

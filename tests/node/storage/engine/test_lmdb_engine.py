@@ -18,7 +18,7 @@ import pytest
 from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base.disk_reserve import DiskReserve
 from rewind_node.storage.base.errors import AppendOrderError, StorageError, StorageFailedError, StorageFullError
-from rewind_node.storage.engine import lmdb_map
+from rewind_node.storage.engine import file_pages, lmdb_map
 from rewind_node.storage.engine.lmdb_engine import LmdbEngine
 from rewind_node.storage.engine.lmdb_reader import LmdbReader, as_storage_error
 
@@ -166,6 +166,27 @@ def test_a_large_map_is_released_in_slices_before_it_is_replaced(
 
     assert max(before - after for before, after in pairwise([*resident, 0])) < max(resident) / 2
     assert content(engine) == rows(0, written, 4000)
+
+
+@pytest.mark.parametrize("is_long", [False, True])
+def test_only_a_long_read_leaves_its_pages_unmapped(open_engine, tmp_path, monkeypatch, is_long):
+    def read(first):
+        return list(engine.scan("t", b"%08d" % first, b"%08d" % (first + 50)))
+
+    monkeypatch.setattr(lmdb_map, "SLICE_BYTES", 1 << 20)
+    monkeypatch.setattr(file_pages, "SWEEP_FAULTS", 1)
+    monkeypatch.setattr(file_pages, "SAMPLED_SCANS", 1)
+    monkeypatch.setattr(file_pages, "SWEEP_S", 60)
+    engine = open_engine(32 << 20)
+    engine.create_table("t")
+    engine.append("t", written := rows(0, 5000, 4000))
+    engine.commit_without_journal()
+    engine.cache.enable()
+
+    found = [row for first in range(0, 5000, 50) for row in engine.cache.attempt(1, read, first, sequential=is_long)]
+
+    mapped = sum(each.rss for each in psutil.Process().memory_maps() if each.path == str(tmp_path / "data.mdb"))
+    assert (found, mapped < 8 << 20) == (written, is_long)
 
 
 def test_a_grown_file_opens_with_a_smaller_map_and_room_to_write(open_engine: Open) -> None:

@@ -232,7 +232,7 @@ class Model:
             if self.options.has_personal_metadata and person in stream.customers():
                 erased |= stream.timer_correlations
             for record in stream.records:
-                named = stream.customers() | (record.origin.cause.stream.customers() if record.origin.cause else set())
+                named = stream.customers() or (record.origin.cause.stream.customers() if record.origin.cause else set())
                 values = {getattr(part, each) for part in record.parts for each in OWNERS}
                 values |= {record.origin.correlation} if self.options.has_personal_metadata else set()
                 theirs = {each for each in values if each and each.startswith(f"secret{person}")}

@@ -94,6 +94,7 @@ class FakeKubernetes:
         self.resources: dict[str, Any] = {}
         self.logs: dict[tuple[str, str], subprocess.CompletedProcess[str]] = {}  # by pod and container
         self.pods: dict[str, LocalNode] = {}
+        self._complete_jobs: set[str] = set()
         self._port_base = free_port_base(PODS)
 
     def __enter__(self) -> Self:
@@ -155,6 +156,7 @@ class FakeKubernetes:
                 (container,) = spec["containers"]
                 done = self._run(name, spec, container, container["command"])
                 assert done.returncode == 0, done.stderr
+                self._complete_jobs.add(f"job/{name}")
             case _:
                 raise AssertionError(words)
 
@@ -188,6 +190,8 @@ class FakeKubernetes:
         for name in names:
             if kind == "pod":
                 self._stop(name)
+            elif kind == "job":
+                self._complete_jobs.remove(f"job/{name}")
             elif kind == "configmap":
                 shutil.rmtree(self.directory / "configmaps" / name, ignore_errors=True)
             else:
@@ -198,6 +202,9 @@ class FakeKubernetes:
         self._reconcile()
 
     def _wait(self, *words: str) -> None:
+        if words[0].startswith("job/"):
+            assert (words[0] in self._complete_jobs, words[1]) == (True, "--for=condition=complete")
+            return
         if "--for=delete" in words:
             assert not self.pods
             return

@@ -37,7 +37,8 @@ AS_OPERATOR = "REWIND_SERVERS=b.example:7070 REWIND_CREDENTIALS=/root/cluster.ke
 BACKUPS = "/mnt/backups"
 OF_STANDBYS = "rewind_standby_age_seconds", 'up{job=~"standby-rewind.*"}'  # see test_services.py
 BACKUP_AGE = "rewind_backup_age_seconds"
-# An import of `ctypes` asks for this page, and goes on if it is refused.
+# An import of `ctypes` asks for this page, and goes on if it is refused. On processors with AVX-512, each of a node's
+# processes imports it.
 PAGE_OF_CTYPES = "mmap(NULL, 4096, PROT_READ|PROT_WRITE|PROT_EXEC"
 CONSUMER = """
 import rewind
@@ -189,7 +190,8 @@ def assert_confined(trace: str, unit: Path, expected_calls: set[str], writable: 
     permitted = set().union(*map(system_calls, allowed)) - system_calls(denied.removeprefix("~"))
     assert expected_calls <= calls <= permitted
     assert set(re.findall(r"socket\((AF_\w+)", trace)) <= set(unit_words("RestrictAddressFamilies", unit))
-    assert re.findall(r"mmap\(.*PROT_WRITE\|PROT_EXEC|mprotect\(.*PROT_EXEC", trace) in ([], [PAGE_OF_CTYPES])
+    code_pages = re.findall(r"^(\d+) +(mmap\(.*PROT_WRITE\|PROT_EXEC|mprotect\(.*PROT_EXEC)", trace, re.MULTILINE)
+    assert code_pages == [(process, PAGE_OF_CTYPES) for process in dict(code_pages)]
     assert [path for path in written if not path.startswith((writable, "/dev/null"))] == []
 
 

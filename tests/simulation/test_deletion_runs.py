@@ -196,8 +196,8 @@ MUTATIONS = {
         Change(
             AppendValidator._validate_deletion,
             """
-            - if validated.mismatch is None and (is_outdated or version < request.version_needed):
-            + if validated.mismatch is None and (is_outdated or version <= request.version_needed):
+            - if validated.mismatch is None and (is_outdated or version < needed):
+            + if validated.mismatch is None and (is_outdated or version <= needed):
             """,
         ),
     ),
@@ -332,6 +332,61 @@ def test_a_planted_bug_of_resuming_or_repeating_is_found(name: str) -> None:
         outcome = run(resuming_plan())
 
     assert kind in {finding.kind for finding in outcome.findings}
+
+
+def expired_plan() -> Plan:
+    """Return a plan in which a group rests while absent streams are deleted, before and after events have expired."""
+    resting = {"work_ms": 0, "open_ms": 150, "rest_ms": 10_000, "skip_expired": True}
+    delete = remove(0, "cart-1", "$deleted", force=False)[2]
+    scheduled = [
+        (0.9, "join", resting | {"group": "billing", "window": 4, "failures": 0}),
+        remove(1.1, "cart-3", "$deleted", force=False),
+        write(1.2, "cart-1"),
+        write(1.3, "cart-2"),
+        (1.4, "retain", {"max_age_ms": 0, "max_events": 2}),
+        (2.5, "remove", delete),
+        (2.6, "remove", delete | {"expected": "none"}),
+    ]
+    operations = (Operation(number, int(at_s * 1e6), 0, *rest) for number, (at_s, *rest) in enumerate(scheduled, 1))
+    return Plan(9, made_plan().shape, (), tuple(operations))
+
+
+def test_deleting_a_stream_that_has_expired_takes_no_event_from_a_resting_group() -> None:
+    assert not run(expired_plan()).findings
+
+
+EXPIRED_MUTATIONS = {
+    "gets no tombstone": Change(
+        AppendValidator._validate_deletion,
+        """
+        - needed = 0 if request.may_have_expired and watermark is not None else request.version_needed
+        + needed = request.version_needed
+        """,
+    ),
+    "gets a tombstone where nothing has expired": Change(
+        AppendValidator._validate_deletion,
+        """
+        - needed = 0 if request.may_have_expired and watermark is not None else request.version_needed
+        + needed = 0 if request.may_have_expired else request.version_needed
+        """,
+    ),
+    "refuses the repetition": Change(
+        Conflict._as_earlier_deletion,
+        """
+        - if not needed <= expected < index.head(self.context, stream):
+        + if not 1 <= expected < index.head(self.context, stream):
+        """,
+    ),
+}
+
+
+@pytest.mark.parametrize("name", EXPIRED_MUTATIONS)
+@pytest.mark.tooling
+def test_a_planted_bug_for_an_absent_stream_is_found(name: str) -> None:
+    with planted(Plant(name, "", "", 0, (), (EXPIRED_MUTATIONS[name],))):
+        outcome = run(expired_plan())
+
+    assert findings.WRONG_ANSWER in {finding.kind for finding in outcome.findings}
 
 
 def fields_plan() -> Plan:

@@ -44,7 +44,7 @@ export interface AppendResult {
   token: string;
 }
 
-/** Where the tombstone is stored, or version 0 if the stream does not exist and needs none. */
+/** Where the tombstone is stored, or version 0 if the stream does not exist. */
 export type DeleteResult = AppendResult | { version: 0 };
 
 /** `matched` has, for each field, the number of events that had it: 0 if it is misspelt, or was erased before. */

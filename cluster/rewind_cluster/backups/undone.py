@@ -118,7 +118,8 @@ class UndoneChanges:
             if len(self._of_streams) < DELETIONS_LISTED_MAX:
                 kind = "erase" if deletion.erased else "delete" if deletion.is_whole else "truncate"
                 kind = "erase_fields" if deletion.fields else kind
-                versions = tuple(deletion.erased) or ((1, deletion.first_version - 1),)
+                removed = ((1, deletion.first_version - 1),) if deletion.first_version > 1 else ()
+                versions = tuple(deletion.erased) or removed
                 context = self._names.get(entry.context, str(entry.context))
                 self._of_streams.append(
                     UndoneDeletion(_time_of(entry), kind, context, deletion.stream, versions, deletion.fields)

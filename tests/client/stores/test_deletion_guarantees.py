@@ -10,6 +10,7 @@ from uuid import uuid4
 
 import pytest
 from client_lab.both_shells import PAUSE_S, AsyncioShell, BlockingShell
+from msgspec.structs import replace
 from waiting import until
 
 import rewind
@@ -20,6 +21,7 @@ from rewind.core.appends.append import Append
 from rewind.core.base.request_types import StreamChunk
 from rewind.core.groups.requests import _backlog_gap
 from rewind.core.groups.window import Missing
+from rewind_cluster.errors import InvalidArgumentError
 from rewind_cluster.protocol.group_messages import Backlog
 from rewind_node.core import retention
 from rewind_node.testing import MemoryCluster
@@ -195,6 +197,43 @@ def test_a_deletion_continues_if_only_some_events_expire_during_the_call(store: 
     store.append("s", [OLD, OLD])
 
     assert before_tombstone(store, deleting.delete_request(), lambda: expire("s")).version == 4
+
+
+@pytest.mark.parametrize("name", ["delete", "forced", "erase all"])
+def test_a_stream_that_has_expired_gets_one_tombstone_and_waits_for_no_group(
+    store: Any, expire: Any, name: str
+) -> None:
+    assert (DELETIONS[name](store, ANY), store.version("s")) == (None, 0)
+    store.append("s", [OLD, OLD])
+    store.group("stopped").close()
+    expire()
+    assert (DELETIONS[name](store, store.version("s")), store.version("s")) == (None, 0)
+
+    assert DELETIONS[name](store, ANY) is None
+
+    (tombstone,) = store.read("s")
+    assert (tombstone.version, tombstone.type) == (1, "$erased" if name == "erase all" else "$deleted")
+    assert list(store.streams()) == ["other"]
+    assert DELETIONS[name](store, NO_STREAM).position == tombstone.position
+    assert store.append("s", NEW, expected=1).version == 2
+    assert list(store.streams()) == ["other", "s"]
+
+
+@pytest.mark.parametrize("name", ["truncate", "erase"])
+def test_a_part_of_a_stream_that_has_expired_gets_no_tombstone(store: Any, expire: Any, name: str) -> None:
+    store.append("s", [OLD, OLD])
+    expire()
+
+    assert (DELETIONS[name](store, ANY), store.version("s")) == (None, 0)
+    with pytest.raises(InvalidArgumentError, match="as a whole"):
+        replace(deleting.truncate_request(2), may_have_expired=True).check()
+
+
+def test_a_stream_that_expires_during_its_deletion_gets_a_tombstone(store: Any, expire: Any) -> None:
+    store.append("s", [OLD, OLD])
+
+    assert before_tombstone(store, deleting.delete_request(), expire) is None
+    assert [(event.version, event.type) for event in store.read("s")] == [(1, "$deleted")]
 
 
 # Readers.

@@ -85,10 +85,13 @@ def erase(tenant, random):
 def delete(tenant, random):
     stream = tenant.model.streams[random.choice(list(SOURCES))]
     tenant.run.settle()
-    if tenant.application.other.store.delete_stream(stream.name):
+    store = tenant.application.other.store
+    if store.delete_stream(stream.name):
         stream.cut(tenant.model.order + 1)
         stream.timers, stream.had_timers = {}, False
         tenant.closings.pop(stream.name, None)
+    else:  # Where events have expired, it gets a tombstone, and has lost nothing.
+        stream.changes = store.version(stream.name)
 
 
 def age(tenant, _):

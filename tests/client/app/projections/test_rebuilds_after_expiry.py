@@ -1,6 +1,7 @@
 """A rebuild does not destroy the only copy of expired events unless it is told to."""
 
 import asyncio
+from itertools import count
 from unittest.mock import patch
 
 import pytest
@@ -9,7 +10,7 @@ from waiting import until
 
 import rewind
 from rewind import EventsDeleted
-from rewind.app import AsyncProjection, Memory, Projection, sqlite
+from rewind.app import AsyncProjection, Memory, Projection, Tombstone, sqlite
 from rewind_node.core import retention
 from rewind_node.testing import MemoryCluster
 
@@ -86,3 +87,29 @@ def test_a_model_in_memory_has_nothing_to_lose(store):
 
     with seen() as versions:
         assert versions == [4, 5]
+
+
+@pytest.mark.parametrize("call", [lambda store: store.delete_stream("s"), lambda store: store.erase("s", rewind.ALL)])
+def test_the_tombstone_of_a_stream_that_has_expired_covers_its_rows(store, memory, url, call):
+    def keep(rows, value, event):
+        if isinstance(value, Tombstone):
+            rows[:] = [version for version in rows if not value.covers(version)]
+        else:
+            rows.append(event.version)
+
+    versions = []
+    view = Projection(store, "versions", CODEC, Memory(lambda: versions), keep, prefix="s")
+    for n in range(3):
+        append(store, "s", n)
+    other = next(name for name in map(str, count()) if store.partition_of(name) == store.partition_of("s"))
+    append(store, other, 0)
+    view.catch_up()
+    store.set_retention(url.rpartition("/")[2], max_events=1)
+    memory.expire()
+    store.set_retention(url.rpartition("/")[2])
+    assert (store.version("s"), versions) == (0, [1, 2, 3])
+
+    call(store)
+    view.catch_up()
+
+    assert versions == []

@@ -31,7 +31,7 @@ from rewind.errors import (
     RewindError,
     WrongExpectedVersion,
 )
-from rewind.events import ALL, ANY, Context
+from rewind.events import ALL, ANY, NO_STREAM, Context
 from rewind.queries import Match
 from rewind.tracing import Tracing
 from rewind_cluster.columns import ID_BYTES, Events
@@ -273,6 +273,8 @@ class Caller:
         if error is None:
             write.version = self.shared.versions[context, stream] = call.result.version
             write.position = call.result.position
+            if write.deletion and write.version == 1:
+                observe(f"{write} is accepted for a stream that does not exist", lambda view: view.expired > 0)
             return
         write.is_refused = not isinstance(error, OutcomeUnknown)
         if isinstance(error, WrongExpectedVersion):
@@ -284,6 +286,8 @@ class Caller:
                 return view.version(stream) == error.actual or (stream, error.actual) in view.within_entry
 
             observe(f"{write}: {error}", had_version)
+            if write.deletion and write.deletion.may_have_expired and error.actual == NO_STREAM:
+                observe(f"{write}: {error}", lambda view: not view.expired)
             if not is_justified:
                 seen = write.deletion and write.deletion.expired
                 observe(f"{write}: {error}", lambda view: seen is not None and view.expired > seen)

@@ -370,13 +370,6 @@ EXPIRED_MUTATIONS = {
         + needed = 0 if request.may_have_expired else request.version_needed
         """,
     ),
-    "refuses the repetition": Change(
-        Conflict._as_earlier_deletion,
-        """
-        - if not needed <= expected < index.head(self.context, stream):
-        + if not 1 <= expected < index.head(self.context, stream):
-        """,
-    ),
 }
 
 

@@ -28,7 +28,7 @@ def forget(application: Application[Any], aggregate_id: UUID | str) -> datetime:
         The time that `gone_before` must pass until the content is in no node's files.
 
     Raises:
-        AggregateNotFoundError: There never was such an aggregate.
+        AggregateNotFoundError: There is no such aggregate. If events have expired, its ID still gets a tombstone.
 
     Without Python, run `rewind erase ID --all` in both contexts. If you erase only the events, the snapshots stay until
     an application with `--delete` tries to load the aggregate. Snapshots alone may be deleted at any time.
@@ -44,11 +44,11 @@ def forget(application: Application[Any], aggregate_id: UUID | str) -> datetime:
         results = [store.erase(stream, ALL)]
         with suppress(ContextNotFound):  # Snapshots may exist although this application object takes none.
             results.append(store.with_context(datastore.context + CONTEXT_SUFFIX).erase(stream, ALL))
-    if not any(results):
-        raise AggregateNotFoundError(f"{application.name} has no aggregate {stream!r}; nothing was erased")
     if application.repository.cache is not None:
         with suppress(KeyError):
             application.repository.cache.get(
                 aggregate_id if application.recorder.text_ids else UUID(stream), evict=True
             )
+    if not any(results):
+        raise AggregateNotFoundError(f"{application.name} has no aggregate {stream!r}, or all its events have expired")
     return max(result.time for result in results if result is not None)

@@ -173,6 +173,8 @@ test("covers answers for the versions and fields of each kind of tombstone, also
     assert.deepEqual([covers(tombstones[2], 3, "buyer"), covers(other, 1)], [true, false]);
     assert.equal(covers({ ...tombstones[0], data: undefined, erased: true }, 1, "buyer"), true);
     assert.equal(covers({ ...tombstones[3], metadata: { time: "" } }, 1), false);
+    const ofExpired = { type: "$deleted", version: 1, metadata: {}, data: {}, is_tombstone: true };
+    assert.deepEqual([covers(ofExpired, 9), covers({ ...ofExpired, metadata: { time: "" } }, 9)], [true, false]);
     assert.throws(() => covers(tombstones[0], "2"), InvalidArgument);
   }
 });

@@ -8,16 +8,19 @@ that the restore is to undo. So a restore neither repeats them nor undoes them u
 """
 
 from collections.abc import Collection, Iterable, Iterator
+from itertools import pairwise
 
 import msgspec
 
 from rewind_cluster.access.users import Access, AccessChange, TokenChange, User, UserChange
 from rewind_cluster.clock import microseconds
+from rewind_cluster.columns import unpack_events
 from rewind_cluster.control_records import Change, ContextDeletion, Retention, unpack_change, unpack_control
 from rewind_cluster.deletion.records import Deletion
+from rewind_cluster.deletion.requests import Tombstone
 from rewind_cluster.entry import Entry
 from rewind_cluster.names import DEFAULT_CONTEXT
-from rewind_cluster.records import RecordBatch, RecordKind
+from rewind_cluster.records import RecordBatch, RecordKind, iterate_body
 from rewind_cluster.util.formatting import listed, shown_time
 
 DELETIONS_LISTED_MAX = 200_000  # So many take about 80 MB. Any more are only counted.
@@ -39,7 +42,8 @@ class Undone(msgspec.Struct, frozen=True):
 class UndoneDeletion(msgspec.Struct, frozen=True, omit_defaults=True):
     """A deletion after the restored time. Its `kind` is `delete_context`, `delete`, `truncate` or `erase`.
 
-    `versions` has the first and the last version of each range of events that it removed or erased.
+    `versions` has the first and the last version of each range of events that it removed or erased. It is
+    empty if the stream had expired, so that the deletion was for all of its earlier events.
     The kind `erase_fields` has erased only `fields`.
     """
 
@@ -67,7 +71,7 @@ class UndoneChanges:
         self._of_contexts: dict[int, UndoneDeletion] = {}
         self._of_streams: list[UndoneDeletion] = []
         self._stream_deletions = 0
-        self._erased: dict[tuple[int, str], int] = {}  # The lowest erased version, by context and stream.
+        self._erased: dict[tuple[int, str], int] = {}  # The lowest erased version, by context and stream; 0 if expired.
 
     @property
     def has_erasures(self) -> bool:
@@ -112,14 +116,15 @@ class UndoneChanges:
         self._of_streams, self._stream_deletions, self._erased = [], 0, {}
         for entry, deletion in deletions:
             self._stream_deletions += 1
-            if deletion.erased and entry.context <= self._last_context and len(self._erased) < DELETIONS_LISTED_MAX:
-                key, (first, _) = (entry.context, deletion.stream), deletion.erased[0]
+            is_erasure = bool(deletion.erased) or _erases_expired_stream(entry, deletion)
+            if is_erasure and entry.context <= self._last_context and len(self._erased) < DELETIONS_LISTED_MAX:
+                key, first = (entry.context, deletion.stream), deletion.erased[0][0] if deletion.erased else 0
                 self._erased[key] = min(first, self._erased.get(key, first))
             if len(self._of_streams) < DELETIONS_LISTED_MAX:
-                kind = "erase" if deletion.erased else "delete" if deletion.is_whole else "truncate"
+                kind = "erase" if is_erasure else "delete" if deletion.is_whole else "truncate"
                 kind = "erase_fields" if deletion.fields else kind
-                removed = ((1, deletion.first_version - 1),) if deletion.first_version > 1 else ()
-                versions = tuple(deletion.erased) or removed
+                versions = tuple(deletion.erased) or ((1, deletion.first_version - 1),)
+                versions = () if deletion.version == 1 else versions
                 context = self._names.get(entry.context, str(entry.context))
                 self._of_streams.append(
                     UndoneDeletion(_time_of(entry), kind, context, deletion.stream, versions, deletion.fields)
@@ -188,6 +193,15 @@ def contexts_with_retention(control_log: Iterable[Entry]) -> list[str]:
 def _contexts_in(entry: Entry) -> dict[int, str]:
     """Return the names of the contexts that an entry of partition 0 creates, by number."""
     return {payload[0]: payload[1] for kind, payload in unpack_control(entry) if kind == RecordKind.CONTEXT}
+
+
+def _erases_expired_stream(entry: Entry, deletion: Deletion) -> bool:
+    """Return whether an erasure has found no stream. Only its tombstone tells that from a deletion that found none."""
+    return deletion.version == 1 and any(
+        unpack_events(tombstone.events).types[-1] == Tombstone.ERASED
+        for tombstone, record in pairwise(iterate_body(entry.body))
+        if record.kind == RecordKind.DELETION and record.payload[0] == deletion.stream
+    )
 
 
 def _time_of(entry: Entry) -> str:

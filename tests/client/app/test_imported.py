@@ -33,10 +33,11 @@ def stores(memory):
     with rewind.connect(memory.url) as store:
         original, copy = (store.create_context(f"imported-{uuid4().hex}").name for _ in range(2))
         source = store.with_context(original)
-        for stream in ("erased", "truncated"):
+        for stream in ("erased", "truncated", "deleted"):
             source.append(stream, [CODEC.encode(Noted(text)) for text in "abcde"])
         source.erase("erased", [1, 2])
         source.truncate_stream("truncated", before=3)
+        source.delete_stream("deleted")
         lines = run(f"{memory.url}/{original}", "export").stdout
         for _ in range(2):
             run(f"{memory.url}/{copy}", "import", "-", lines=lines)
@@ -64,6 +65,12 @@ def test_an_imported_truncation_covers_none_of_the_renumbered_events(stores):
     assert (is_imported_tombstone(original), is_imported_tombstone(copy)) == (False, True)
     assert [version for version in range(1, 7) if CODEC.decode(original).covers(version)] == [1, 2]
     assert not any(map(CODEC.decode(copy).covers, range(1, 7)))
+
+
+def test_an_imported_deletion_is_not_taken_for_that_of_an_expired_stream(stores):
+    (tombstone,) = stores[1].read("deleted")
+
+    assert (tombstone.version, CODEC.decode(tombstone).covers(2)) == (1, False)
 
 
 def test_an_imported_erasure_covers_what_it_lists(stores):

@@ -154,6 +154,23 @@ def test_forget_erases_events_snapshots_and_a_cache_that_never_asks(env):
             forget(club, uuid4())
 
 
+def test_forget_clears_the_cache_of_an_aggregate_that_has_expired(env, memory):
+    with Club(env | {"AGGREGATE_CACHE_MAXSIZE": "10", "AGGREGATE_CACHE_FASTFORWARD": "n"}) as club:
+        ada = Person("Ada")
+        club.save(ada)
+        club.repository.get(ada.id)
+        club.admit("Bob")
+        with club.recorder.datastore as store:
+            store.set_retention(club.recorder.datastore.context, max_events=3)
+            memory.expire()
+
+        with pytest.raises(AggregateNotFoundError, match="expired"):
+            forget(club, ada.id)
+
+        with pytest.raises(DataError):
+            club.repository.get(ada.id)
+
+
 def test_a_snapshot_that_races_with_forget_is_erased_too(club, monkeypatch):
     ada, insert = club.admit("Ada"), snapshots._insert
     monkeypatch.setattr(snapshots, "_insert", lambda *arguments: (forget(club, ada.id), insert(*arguments)))

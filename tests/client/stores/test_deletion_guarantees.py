@@ -214,7 +214,8 @@ def test_a_stream_that_has_expired_gets_one_tombstone_and_waits_for_no_group(
     (tombstone,) = store.read("s")
     assert (tombstone.version, tombstone.type) == (1, "$erased" if name == "erase all" else "$deleted")
     assert list(store.streams()) == ["other"]
-    assert DELETIONS[name](store, NO_STREAM).position == tombstone.position
+    with pytest.raises(WrongExpectedVersion):
+        DELETIONS[name](store, NO_STREAM)
     assert store.append("s", NEW, expected=1).version == 2
     assert list(store.streams()) == ["other", "s"]
 

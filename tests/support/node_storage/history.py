@@ -90,12 +90,12 @@ class History:
         self._add(partition, RECORDS, pack_run(run, events) + mark, **place)
         counts.update({partition: count, (partition, context): count} | {(partition, context, s): 1 for s in streams})
 
-    def delete_stream(self, partition, stream, context=1, **fields):
+    def delete_stream(self, partition, stream, context=1, tombstone="$deleted", **fields):
         """Add a tombstone and its deletion. `fields` change that, for example into an erasure."""
         counts = self._counts
         version = counts[partition, context, stream] + 1
         run = RecordBatch(2, counts[partition] + 1, 1, 0, [stream], [version], None, None)
-        body = pack_run(run, pack_events(Events(bytes(16), ["$deleted"], [b"{}"], [None])))
+        body = pack_run(run, pack_events(Events(bytes(16), [tombstone], [b"{}"], [None])))
         place = {"context": context, "first_position": counts[partition, context] + 1, "event_count": 1}
         deletion = Deletion(stream, version, version, (), True)._replace(**fields)
         self._add(partition, RECORDS, body + pack_deletion(deletion), **place)

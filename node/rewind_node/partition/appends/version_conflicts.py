@@ -126,13 +126,11 @@ class Conflict:
         if self.deletion is None or not self.deletion.may_be_retry:
             return None
         ((stream, expected, wanted, _),) = self.parts
+        if not self.deletion.version_needed <= expected < index.head(self.context, stream):
+            return None
         # An ordinary event can look like a tombstone, so the deletion's effect is checked too.
-        if (deletions := index.deletions.of(self.context, stream)) is None:
-            return None
-        needed = 0 if deletions.deleted_version == 1 else self.deletion.version_needed  # see `may_have_expired`
-        if not needed <= expected < index.head(self.context, stream):
-            return None
-        if not deletions.includes(self.deletion.record(stream, expected + 1)):
+        deletions = index.deletions.of(self.context, stream)
+        if deletions is None or not deletions.includes(self.deletion.record(stream, expected + 1)):
             return None
         following = reader.chunk(self.context, stream, expected, 1, 1, reverse=False).appends[0]
         stored = fingerprints(unpack_events(following.events).slice(0, 1))

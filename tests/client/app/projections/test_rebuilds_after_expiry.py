@@ -89,8 +89,8 @@ def test_a_model_in_memory_has_nothing_to_lose(store):
         assert versions == [4, 5]
 
 
-@pytest.mark.parametrize("call", [lambda store: store.delete_stream("s"), lambda store: store.erase("s", rewind.ALL)])
-def test_the_tombstone_of_a_stream_that_has_expired_covers_its_rows(store, memory, url, call):
+@pytest.mark.parametrize("calls", [["delete"], ["erase"], ["erase", "erase"], ["delete", "erase"]], ids=" ".join)
+def test_the_tombstone_of_a_stream_that_has_expired_covers_its_rows(store, memory, url, calls):
     def keep(rows, value, event):
         if isinstance(value, Tombstone):
             rows[:] = [version for version in rows if not value.covers(version)]
@@ -109,7 +109,8 @@ def test_the_tombstone_of_a_stream_that_has_expired_covers_its_rows(store, memor
     store.set_retention(url.rpartition("/")[2])
     assert (store.version("s"), versions) == (0, [1, 2, 3])
 
-    call(store)
+    for call in calls:
+        store.delete_stream("s") if call == "delete" else store.erase("s", rewind.ALL)
     view.catch_up()
 
     assert versions == []

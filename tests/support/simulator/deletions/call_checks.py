@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from histories.deletion_model import View, views_of
 from histories.uncompacted import LoggedEvent, events_of, records_of
 
-from rewind.events import ANY
+from rewind.events import ANY, NO_STREAM
 from rewind_cluster.clock import microseconds
 from rewind_cluster.columns import ID_BYTES, Events
 from rewind_cluster.control_records import Retention
@@ -97,6 +97,8 @@ def check_calls(history: CallHistory, log: Sequence[Entry], context: int, inheri
 def _repeats_deletion(write: Write, views: Sequence[View]) -> bool:
     """Return whether a write was acknowledged with the tombstone of the same deletion, after the expected version."""
     if write.deletion is None or not write.deletion.may_be_retry or write.version != write.expected + 1:
+        return False
+    if write.expected == NO_STREAM:
         return False
     tombstone = write.position, write.stream, write.version, write.deletion.tombstone_data
     return any(tombstone in view.events for view in views)

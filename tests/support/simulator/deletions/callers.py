@@ -201,7 +201,8 @@ class Caller:
         groups = self._groups(calls.origin.context, calls.partition_of(stream))
 
         def is_new(view: View) -> bool:
-            return all(
+            # A call that expects no stream never writes a tombstone, so there is none that it could repeat.
+            return expected == NO_STREAM or all(
                 (each.version, each.data) != (expected + 1, request.tombstone_data) for each in view.stream(stream)
             )
 

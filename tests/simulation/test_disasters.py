@@ -80,3 +80,10 @@ def test_a_recovered_partition_makes_progress_although_its_majority_needs_a_slow
     assert [fault.kind for fault in plan.faults][-2:] == ["long-delayed-link", "node-stays-down"]
 
     assert not run(plan).findings
+
+
+def test_a_node_of_a_recovered_cluster_is_distant_from_its_start_and_is_not_called_slow() -> None:
+    plan = draw_plan(1_058_323)
+    assert {"lost-majority", "distant-node"} <= {fault.kind for fault in plan.faults}
+
+    assert not run(plan).findings

@@ -36,6 +36,8 @@ from simulator.disasters.procedures import OldCluster, Operator
 from simulator.disasters.remains import Remains
 from simulator.disasters.splits import SplitPast
 from simulator.faults.elastic import await_map
+from simulator.faults.kinds import apply
+from simulator.faults.slowness import DISTANT
 from simulator.findings import HALF_COPIED, TWO_HISTORIES, TWO_LEADERS, Finding, of_exception
 from simulator.host import Host
 from simulator.plan import Plan
@@ -163,6 +165,10 @@ class Generation:
 
     def bootstrap(self) -> list[Finding]:
         """Let the operator bring the cluster back. The first generation bootstraps while it runs."""
+        # A node that became distant only after it had timed its links would rightly call them slow.
+        for fault in generation_plan(self._plan, self._number).faults if self._operator else ():
+            if fault.kind == DISTANT:
+                apply(self.world, fault)
         try:
             return list(self._operator.bring_back()) if self._operator else []
         except Exception as error:  # noqa: BLE001 - whatever breaks down is what the run has found

@@ -87,3 +87,10 @@ def test_a_node_of_a_recovered_cluster_is_distant_from_its_start_and_is_not_call
     assert {"lost-majority", "distant-node"} <= {fault.kind for fault in plan.faults}
 
     assert not run(plan).findings
+
+
+def test_the_only_survivor_hands_its_work_over_although_its_slow_disk_delays_the_copies() -> None:
+    plan = draw_plan(1_058_331)
+    assert {"lost-majority", "degraded-disk"} <= {fault.kind for fault in plan.faults}
+
+    assert not run(plan).findings

@@ -35,6 +35,7 @@ HARMLESS_US = 6_000_000  # twice as long as a node needs to call itself slow in 
 FEEDS = 2  # for each partition
 # Restarts and elections (10 s), a context's lookup over a slow link (10 s), and a few of a feed's probes (7 s each).
 LIMIT_US = 40_000_000
+GROWN_US = 80_000_000  # After a recovery, the groups of a slow disk grow one after the other, each in 10 to 20 s.
 ELECTED_US = 180_000_000  # Over the slowest link an election takes 15 s, and nearly every second one fails.
 
 
@@ -88,7 +89,7 @@ def check_progress(world: World, plan: Plan, workload: Workload) -> list[Finding
     until_us = world.now_us + max(
         QUEUE_US_MAX if slowness.LINK in kinds else 0, HARMLESS_US if kinds & {slowness.BUSY, slowness.DISTANT} else 0
     )
-    observer, limit_us, good = Observer(world), world.now_us + LIMIT_US, 0
+    observer, limit_us, grown_us, good = Observer(world), world.now_us + LIMIT_US, world.now_us + GROWN_US, 0
     try:
         if not world.run_while(lambda: observer.calls is None, limit_us):
             return [Finding(NO_SERVICE, "a new client cannot open the default context")]
@@ -97,6 +98,8 @@ def check_progress(world: World, plan: Plan, workload: Workload) -> list[Finding
             findings = [*_round(world, workload, observer), *_misplaced_work(world, slow_disks, slow_links)]
             if wrongly_slow:
                 return wrongly_slow[:1]
+            if world.now_us < grown_us and any(map(_is_only_voter, slow_disks)):
+                limit_us = world.now_us + LIMIT_US
             if findings and world.now_us >= limit_us:
                 return findings
             good = 0 if findings else good + 1
@@ -112,6 +115,12 @@ def _has_timed_its_links(host: Host) -> bool:
         return False
     others = [each.node_id for each in started if each is not host]
     return all((host.node.state.link_speed.shortest_us(each) or SLOW_US) < SLOW_US for each in others)
+
+
+def _is_only_voter(host: Host) -> bool:
+    """Return whether a node has a partition that it cannot hand over, as after a recovery."""
+    groups = [replica.raft for replica in host.node.state.replicas.values()] if host.node else []
+    return any([*voters] == [raft.replica] for raft in groups for voters in raft.membership.voter_sets)
 
 
 def _is_needed_until_a_group_grows(host: Host) -> bool:

@@ -464,3 +464,10 @@ def test_the_search_for_deleted_bytes_finds_each_part_of_an_event(part: str) -> 
 
     assert part in find_remains(b"..." + getattr(event, part) + b"...", [event], UncompactedLogs()).lower()
     assert not find_remains(b"cart-1 Added", [event], UncompactedLogs())
+
+
+def test_a_disk_with_a_lost_vote_is_replaced_once_the_scrub_has_repaired_another() -> None:
+    plan = draw_plan(4_058_305)
+    assert {"flip-state", "flip-record"} <= {fault.kind for fault in plan.faults}
+
+    assert not run(plan).findings

@@ -24,7 +24,7 @@ from simulator.deletions import plans as deletions
 from simulator.faults.elastic import newest_map, settle_down
 from simulator.faults.kinds import heal_all
 from simulator.faults.limits import lift_limits
-from simulator.faults.tolerance import may_lose, partition_of
+from simulator.faults.tolerance import is_lost, may_lose, partition_of
 from simulator.findings import (
     CALL_NEVER_ENDS,
     CONSUMER_BEHIND,
@@ -221,9 +221,19 @@ class Verdict:
         world, limit_us = self._world, self._world.now_us + SETTLES_US
         while next(unsettled(world), None) and world.now_us < limit_us:
             settle_down(world)
+            if world.now_us >= limit_us - SETTLES_US // 2:
+                self._scrub_before_a_disk_is_replaced()
             world.run_while(lambda: next(unsettled(world), None), world.now_us + SETTLES_POLL_US, WELL_POLL_US)
         for text in unsettled(world):
             self._found(UNSETTLED, f"{text}, {SETTLES_US // 1_000_000} s after the cluster served again")
+
+    def _scrub_before_a_disk_is_replaced(self) -> None:
+        """Start the scrub early, because `settle_down` replaces no disk while another has unread corruption."""
+        hosts = [host for host in self._world.hosts if host.node is not None]
+        if any(is_lost(host, CONTROL) for host in hosts):
+            for host in hosts:
+                if host.engine.damaged_rows():
+                    host.node.scrub.due_us = 0
 
     # Its nodes report health.
 

@@ -51,7 +51,7 @@ from rewind.tokens import has_reached
 from rewind.tracing import Trace, Tracing
 from rewind_cluster.status import Status
 
-__version__: str = "0.14.0"
+__version__: str = "0.15.0"
 
 __all__ = [
     "ALL",

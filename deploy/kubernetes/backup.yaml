@@ -57,7 +57,7 @@ spec:
               type: RuntimeDefault
           containers:
             - name: backup
-              image: registry.example/rewind:0.14.0
+              image: registry.example/rewind:0.15.0
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               resources:
@@ -120,7 +120,7 @@ spec:
               type: RuntimeDefault
           containers:
             - name: verify
-              image: registry.example/rewind:0.14.0
+              image: registry.example/rewind:0.15.0
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               resources:

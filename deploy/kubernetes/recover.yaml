@@ -43,7 +43,7 @@ spec:
     spec:
       initContainers:
       - name: recover
-        image: registry.example/rewind:0.14.0
+        image: registry.example/rewind:0.15.0
         imagePullPolicy: IfNotPresent
         terminationMessagePolicy: FallbackToLogsOnError
         resources:

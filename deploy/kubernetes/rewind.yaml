@@ -94,7 +94,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: rewind}
       containers:
         - name: node
-          image: registry.example/rewind:0.14.0
+          image: registry.example/rewind:0.15.0
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           resources:

@@ -30,7 +30,7 @@ class Claim(NamedTuple):
 
     It succeeds if the partition is unowned, already this member's, or held under the epoch (fencing token)
     `from_epoch`, whose lease the leader has found expired. A new group begins after position `start`. An event is
-    parked after `max_attempts` failures. `knows_waits`: the member supports redelivery delays and backlogs.
+    parked after `max_attempts` failures. `knows_waits` is False only in stored claims of members without delays.
     `counts_by_context`: the limits of feature level 9 apply to a new group. The leader sets it, because replicas learn
     of a level at different times.
     """

@@ -69,3 +69,14 @@ def test_the_rolling_restart_stops_no_node_unless_all_is_well(well_times, restar
 
     assert len(script.splitlines()) == 5
     assert (ended.stdout, ended.returncode == 0) == (restarted, well_times == 4)
+
+
+def test_the_directory_of_an_older_installation_becomes_a_link_once(tmp_path):
+    (tmp_path / "rewind").mkdir()
+    (tmp_path / "rewind/program").touch()
+    script = block("upgrading-first-link").replace("/opt", str(tmp_path))
+
+    subprocess.run(["/bin/sh", "-ec", script * 2], check=True)
+
+    assert (tmp_path / "rewind").is_symlink()
+    assert (tmp_path / "rewind/program").exists()

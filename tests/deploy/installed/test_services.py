@@ -113,8 +113,13 @@ def last_release(installed, tmp_path):
     root = copy_root(installed, tmp_path / "image")
     (root / "opt/rewind").unlink()
     source = extract(OLD_RELEASE, root / "old")
-    package, _, *files = commands(source / "deploy/systemd" / UNIT.name)[0]
-    run_in(root, "cd /old; export CC=none", package, *files)
+    run_in(
+        root,
+        f"cd /old; export VERSION={OLD_VERSION}",
+        'CC=none /opt/python3.15/bin/pip wheel -c constraints.txt -w ~/wheels-"$VERSION" ".[node,backup,gateway]"',
+        block("install-version", "install-link"),
+        *commands(source / "deploy/systemd" / UNIT.name)[0][1:],  # The first adds the user, which exists.
+    )
     return root
 
 
@@ -148,9 +153,6 @@ def test_all_services_are_upgraded_from_the_last_release_and_rolled_back_without
         with writing(other) as streams:
             other.shell(AS_OPERATOR, "rewind settings hold-level yes")
             processes = [machine.unit(name)["MainPID"] for machine, name in services]
-            assert switch(VERSION, nodes) != 0, "a directory must not be taken for the link"
-            for machine in machines:
-                machine.shell(block("upgrading-first-link", "upgrading-first-link"))
             assert switch("0.0.0", nodes) != 0
             assert [machine.unit(name)["MainPID"] for machine, name in services] == processes
 

@@ -305,7 +305,7 @@ def test_no_leadership_moves_if_the_whole_network_slows_down(world):
 
 
 def test_the_status_names_the_nodes_without_the_native_module_in_a_note(world):
-    first, second, _ = world.hosts[:3]  # The third says nothing, like an older version.
+    first, second, _ = world.hosts[:3]  # The third has not said which it uses.
 
     first.node.state.native, second.node.state.native = True, False
     world.wait(2 * SECOND_US)

@@ -238,44 +238,6 @@ def test_a_machine_that_goes_back_during_an_upgrade_rejoins_and_no_reader_notice
             assert process.communicate(b"", 120)[0].split() == [b"%d" % count] * 2
 
 
-def test_the_last_release_follows_and_reads_the_tombstone_of_a_stream_that_has_expired(make_cluster):
-    old = [os.environ["OLD_PYTHON"], "-P", "-m", "rewind_node"]
-    program = list(old)
-    cluster = make_cluster(program=program, partitions=1).serve()
-    first, second, third = cluster.nodes
-
-    def start(node, version):
-        program[:] = version
-        cluster.start_node(node)
-
-    with rewind.connect(cluster.servers, timeout=60) as store:
-        for stream in ("deleted", "erased", "kept"):
-            store.append(stream, rewind.NewEvent("Placed", PLACED))
-        store.set_retention("default", max_events=1)
-        until(lambda: store.version("erased") == 0, "two streams have expired")
-        store.set_retention("default")
-        assert (store.delete_stream("deleted"), store.version("deleted")) == (None, 0)
-
-        # Only the new version can win the election, because the third node lacks an entry.
-        third.stop()
-        store.append("kept", rewind.NewEvent("Placed", PLACED))
-        first.stop()
-        second.stop()
-        start(first, [sys.executable, *old[1:]])
-        start(third, old)
-        assert store.delete_stream("deleted") is store.erase("erased", rewind.ALL) is None
-        first.stop()
-        start(first, old)
-        start(second, old)
-        cluster.wait_serving()
-
-        assert [event.type for stream in ("deleted", "erased") for event in store.read(stream)] == [
-            "$deleted",
-            "$erased",
-        ]
-        assert list(store.streams()) == ["kept"]
-
-
 def test_a_default_cluster_of_the_last_release_keeps_its_partitions_through_an_upgrade_and_new_disks(make_cluster):
     program = [os.environ["OLD_PYTHON"], "-P", "-m", "rewind_node"]
     cluster = make_cluster(program=program, partitions=None).serve()

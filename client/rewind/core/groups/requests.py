@@ -20,7 +20,6 @@ from rewind.core.reading.rereader import Missing
 from rewind.errors import RewindError
 from rewind.events import Event
 from rewind.tokens import Origin
-from rewind_cluster import feature_levels
 from rewind_cluster.errors import ProtocolError
 from rewind_cluster.protocol.group_messages import (
     GROUP_WINDOW,
@@ -141,7 +140,6 @@ def claim(spec: MemberSpec, partition: int) -> Request:
             start=spec.starts[partition],
             max_attempts=spec.max_attempts,
             deadline_us=deadline_us,
-            level=feature_levels.PROGRAM,
         )
 
     def accept(message: ClaimIs, _: Frames) -> ClaimIs:

@@ -18,7 +18,6 @@ from rewind.core.groups.requests import _backlog_gap
 from rewind.core.groups.window import BacklogGap
 from rewind.core.reading.rereader import CopyLease, Missing
 from rewind.events import Event
-from rewind_cluster import feature_levels
 from rewind_cluster.protocol.group_messages import Backlog, ClaimIs
 
 STREAMS = "ab"
@@ -34,9 +33,7 @@ class Run:
         self.random = Random(seed)
         self.log: list[Event] = []
         self.expired = self.fed = 0
-        granted = ClaimIs(
-            0, 1, epoch=1, checkpoint=0, settled=[], attempts=[], replays=[], level=feature_levels.RETRY_DELAYS
-        )
+        granted = ClaimIs(0, 1, epoch=1, checkpoint=0, settled=[], attempts=[], replays=[])
         self.claim = PartitionClaim(granted, ClaimTerms(Filter(), 10, WINDOW, NOW_US, NOW_US), lambda _: None, None)
         self.answers: deque[tuple[Backlog, BacklogGap | list[Event]]] = deque()
         self.held: list[HeldEvent] = []

@@ -10,7 +10,6 @@ from typing import Any
 
 from histories.group_history import GroupRequestDone, SentRecord
 
-from rewind_cluster import feature_levels
 from rewind_cluster.group_records import Claim, Replay, Reset, Settle
 from rewind_cluster.protocol.client_messages import CLIENT_CODEC, Code, Failed, Hello
 from rewind_cluster.protocol.group_messages import (
@@ -100,9 +99,7 @@ def _record_of(message: Any) -> SentRecord | None:
     """Return a message as the log would store it, or None if it is only a heartbeat."""
     key = message.context, message.group
     if isinstance(message, ClaimGroup):
-        return Claim(
-            *key, message.member, message.start, message.max_attempts, 0, message.level >= feature_levels.RETRY_DELAYS
-        )
+        return Claim(*key, message.member, message.start, message.max_attempts, 0, knows_waits=True)
     if isinstance(message, ResetGroup):
         return Reset(*key, message.checkpoint)
     if isinstance(message, ReplayParked):

@@ -8,6 +8,7 @@ from threading import Thread
 from app_examples.domain import WAIT_S
 
 import rewind
+from app_model.application import UpsertFailedError
 from rewind import app
 
 
@@ -25,7 +26,7 @@ class Process:
         return function(*arguments, **options)
 
     def settle(self, workers, now):
-        app.settle(*workers, now=now)
+        _past_failed_upserts(lambda: app.settle(*workers, now=now))
 
     def beside(self, workers, work):
         """Call a function while workers run."""
@@ -51,7 +52,7 @@ class AsyncProcess(Process):
         return asyncio.run_coroutine_threadsafe(in_loop(), self._loop).result()
 
     def settle(self, workers, now):
-        self.call(app.settle_async, *workers, now=now)
+        _past_failed_upserts(lambda: self.call(app.settle_async, *workers, now=now))
 
     def beside(self, workers, work):
         async def in_block():
@@ -71,3 +72,11 @@ def running_loop():
         finally:
             loop.call_soon_threadsafe(loop.stop)
             thread.join()
+
+
+def _past_failed_upserts(settle):
+    while True:
+        try:
+            return settle()
+        except UpsertFailedError:
+            pass

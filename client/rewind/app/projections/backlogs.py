@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from rewind.app.base.runtimes import now_s
 from rewind.app.projections.checkpoints.base import NO_PARTITION, ClaimedError
-from rewind.app.projections.checkpoints.batches import Batch, BatchSize, batch_ends
+from rewind.app.projections.checkpoints.batches import BATCH_BYTES, Batch, BatchSize, batch_ends, size_of
 from rewind.app.projections.checkpoints.positions import includes, lowest, origin_of, positions_of
 from rewind.app.projections.commits import WentBackError
 from rewind.core.base.seen import Seen
@@ -24,8 +24,9 @@ from rewind.tokens import make_token
 Commit = Callable[[Batch], Awaitable[str]]
 
 AHEAD_BYTES = 16 << 20  # Nodes send a subscription a quarter of this unasked, so it has events of all partitions.
-AHEAD_EVENTS = 500  # A parallel runner measures its memory after so many events.
-EVENT_BYTES = 300  # the memory of an event without its data and metadata
+STEP_EVENTS = 500  # A backlog measures its memory after so many events,
+STEP_BYTES = BATCH_BYTES // 4  # or after fewer, if as many of the last ones' size would take more than this.
+FIRST_STEP_EVENTS = 8  # Even the largest events then fit into a batch.
 CLAIM_PAUSE_S = 0.05  # A partition's holder takes its next events too, so the others need not hurry.
 
 
@@ -38,6 +39,8 @@ class Backlog(ABC):
         self.start = start
         self._size = size
         self._commit = commit
+        self._bytes = 0
+        self._step = FIRST_STEP_EVENTS
 
     @abstractmethod
     def __iter__(self) -> Iterator[Event]:
@@ -54,6 +57,11 @@ class Backlog(ABC):
     @abstractmethod
     def add(self, events: list[Event]) -> None:
         """Add the reader's next events."""
+
+    def _measure(self, added: list[Event]) -> None:
+        if size := size_of(added):
+            self._bytes += size
+            self._step = max(1, min(STEP_EVENTS, STEP_BYTES * len(added) // size))
 
     @abstractmethod
     async def commit(self, end: str, seen: Mapping[int, Seen], *, is_complete: bool) -> None:
@@ -77,12 +85,15 @@ class SerialBacklog(Backlog):
 
     @property
     def room(self) -> int:
-        """One more batch. While the end of a long append is not found, the number of events doubles instead."""
-        return self._enough - len(self._events)
+        """Steps up to one more batch. While the end of a long append is not found, the events double instead."""
+        return min(self._step, self._enough - len(self._events))
 
     def add(self, events: list[Event]) -> None:
         """Add the reader's next events."""
         self._events += events
+        self._measure(events)
+        if self._bytes >= BATCH_BYTES:
+            self._enough = len(self._events)
 
     async def commit(self, end: str, seen: Mapping[int, Seen], *, is_complete: bool) -> None:
         """Commit all batches that are ready."""
@@ -90,7 +101,7 @@ class SerialBacklog(Backlog):
         for first, last in pairwise([0, *batch_ends(rest.events, self._size.events, is_complete=is_complete)]):
             batch, rest = rest.split(last - first)
             await self._commit(batch)
-        self.start, self._events = rest.start, rest.events
+        self.start, self._events, self._bytes = rest.start, rest.events, size_of(rest.events)
         self._enough = len(rest.events) + max(self._size.events, len(rest.events))
 
 
@@ -113,7 +124,6 @@ class ParallelBacklog(Backlog):
         super().__init__(start, size, commit)
         self._stored = start  # as last read
         self._queues: dict[int, list[Event]] = {}  # None is empty.
-        self._bytes = 0
         self._last_partition = NO_PARTITION  # Nodes send whole entries, so only this one's last append may lack events.
         self._holds: dict[int, _Hold] = {}
         self._tried: set[int] = set()  # since its last commit. These come last, so that each partition gets a turn.
@@ -125,13 +135,14 @@ class ParallelBacklog(Backlog):
     @property
     def room(self) -> int:
         """How many events it takes now."""
-        return AHEAD_EVENTS if self._bytes < AHEAD_BYTES or self._needs_more else 0
+        return self._step if self._bytes < AHEAD_BYTES or self._needs_more else 0
 
     def add(self, events: list[Event]) -> None:
         """Add the reader's next events."""
         for self._last_partition, own in groupby(events, attrgetter("partition")):
             self._queues.setdefault(self._last_partition, []).extend(own)
-        self._bytes, self._needs_more = self._bytes + _size_of(events), False
+        self._measure(events)
+        self._needs_more = False
 
     def held_for(self, seconds: float) -> list[int]:
         """Return the partitions that another runner has held for so long without a commit."""
@@ -185,7 +196,7 @@ class ParallelBacklog(Backlog):
         self.start, positions = lowest(self._stored, end), positions_of(self._stored)
         for partition, queue in list(self._queues.items()):
             if count := bisect_right(queue, positions[partition], key=attrgetter("position")):
-                self._bytes -= _size_of(queue[:count])
+                self._bytes -= size_of(queue[:count])
                 del queue[:count]
             if not queue:
                 del self._queues[partition]
@@ -219,7 +230,3 @@ class ParallelBacklog(Backlog):
             ends = batch_ends(queue[: count + 1], limit, is_complete=False)
             count *= 2
         return next(iter(ends or batch_ends(queue, limit, is_complete=is_complete)), 0)
-
-
-def _size_of(events: Iterable[Event]) -> int:
-    return sum(EVENT_BYTES + len(event.data) + len(event.packed_metadata or b"") for event in events)

@@ -1,5 +1,6 @@
 """`apply_many` gets each series of ordinary events, and a failure in a series is still blamed on its event."""
 
+import asyncio
 from contextlib import contextmanager
 from dataclasses import make_dataclass
 from functools import partial
@@ -7,13 +8,24 @@ from functools import partial
 import psycopg
 import pytest
 import sqlalchemy
-from app_examples.domain import CODEC, LOG, Added, append, logged, record, refuse, stored
+from app_examples.domain import CODEC, LOG, WAIT_S, Added, RefusedError, append, logged, record, refuse, stored
 from manual import block
 from sqlalchemy import orm
 
 import rewind
 from rewind import InvalidArgument, NewEvent
-from rewind.app import AsyncProjection, Codec, Memory, Projection, ProjectionFailed, UndecodableEvent, sqlite
+from rewind.app import (
+    AsyncProjection,
+    Codec,
+    Memory,
+    Projection,
+    ProjectionFailed,
+    UndecodableEvent,
+    settle,
+    settle_async,
+    sqlite,
+)
+from rewind.app.projections import backlogs
 from rewind.app.projections.checkpoints import batches
 
 
@@ -84,16 +96,6 @@ def test_only_the_default_batch_grows_and_only_while_its_calls_go_well(
     assert (sum(sizes), largest - 100 <= max(sizes) <= largest, sizes[-1] > 1) == (4000, True, True)
 
 
-def test_a_failure_in_a_series_is_blamed_on_its_event(store, database, make):
-    append(store, "s", *range(1, 10))
-
-    with pytest.raises(ProjectionFailed) as caught:
-        make(lambda tx, items: record_many(tx, items) or 1 / (7 not in numbers_in(items))).catch_up()
-
-    assert (caught.value.event.version, type(caught.value.__cause__)) == (7, ZeroDivisionError)
-    assert logged(database) == stored(store)[:6]
-
-
 def test_an_event_that_cannot_be_read_comes_after_the_series_before_it(store, database, make):
     store.append("s", [CODEC.encode(Added(1)), NewEvent("Unknown", b"{}"), CODEC.encode(Added(3))])
 
@@ -125,16 +127,63 @@ def test_a_failure_in_memory_names_its_series(store, make):
         make(refuse, begin=Memory(list)).catch_up()
 
 
-def test_the_function_of_the_manual_writes_its_rows(store, make, tmp_path):
-    paid, payments = make_dataclass("Paid", [("cents", int)]), "CREATE TABLE payments (stream, cents)"
-    codec, database, page = Codec(paid | Added), sqlite(tmp_path / "sales.db", payments), {"Paid": paid}
+def test_the_upsert_of_the_manual_is_right_with_several_events_of_one_stream(store, make, tmp_path):
+    paid, totals = make_dataclass("Paid", [("cents", int)]), "CREATE TABLE totals (id PRIMARY KEY, cents)"
+    codec, database, page = Codec(paid | Added), sqlite(tmp_path / "sales.db", totals), {"Paid": paid}
     exec(block("projections-bulk"), page)  # noqa: S102 - our own
-    store.append("s", [codec.encode(each) for each in (paid(1), Added(2), paid(3))])
 
-    make(page["show_many"], begin=database, codec=codec).catch_up()
+    for _ in range(2):
+        store.append("s", [codec.encode(each) for each in (paid(1), Added(2), paid(3))])
+        store.append("t", codec.encode(paid(5)))
+        settle(make(page["show_many"], begin=database, codec=codec))
 
     with database() as tx:
-        assert tx.execute("SELECT * FROM payments").fetchall() == [("s", 1), ("s", 3)]
+        assert tx.execute("SELECT * FROM totals ORDER BY id").fetchall() == [("s", 8), ("t", 10)]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_settle_raises_the_error_of_a_series_that_fails_only_as_a_whole(store, url, database, make, is_async):
+    def once_for_each_row(tx, items):
+        record_many(tx, items) if len(items) == 1 else refuse()
+
+    async def main():
+        async with rewind.connect_async(url) as own:
+            await settle_async(AsyncProjection(own, "log", CODEC, database, refuse, apply_many=once_for_each_row))
+
+    append(store, "s", 1, 2)
+
+    with pytest.raises(RefusedError, match="fails for several events, but not for each alone"):
+        asyncio.run(main()) if is_async else settle(make(once_for_each_row))
+
+
+@pytest.mark.parametrize("how", ["catch_up", "with"])
+def test_large_events_come_in_short_series_of_whole_appends_and_few_are_read_ahead(store, make, monkeypatch, how):
+    for module, name, size in (batches, "BATCH", 50_000), (backlogs, "BATCH", 50_000), (backlogs, "STEP", 20_000):
+        monkeypatch.setattr(module, f"{name}_BYTES", size)
+    sizes, held, add = [], [], backlogs.SerialBacklog.add
+    monkeypatch.setattr(backlogs.SerialBacklog, "add", lambda own, new: add(own, new) or held.append(len([*own])))
+    large = NewEvent("Added", b'{"n": 1}' + b" " * 10_000)
+    tokens = [store.append("s", [large] * 3).token for _ in range(20)]
+    view = make(lambda _, items: sizes.append(len(items)))
+
+    if how == "catch_up":
+        view.catch_up()
+    else:
+        with view:
+            view.wait_for(tokens, timeout=WAIT_S)
+
+    assert (sum(sizes), set(sizes) <= {3, 6}, max(held) <= 8) == (60, True, True)
+
+
+def test_a_series_ends_with_the_first_append_after_the_limit_in_bytes(store, make, monkeypatch):
+    monkeypatch.setattr(batches, "BATCH_BYTES", 50_000)
+    sizes = []
+    for _ in range(5):
+        store.append("s", [NewEvent("Added", b'{"n": 1}' + b" " * 10_000)] * 3)
+
+    make(lambda _, items: sizes.append(len(items))).catch_up()
+
+    assert sizes == [6, 6, 3]
 
 
 def test_a_function_that_would_not_run_is_refused(make):

@@ -15,6 +15,7 @@ import sqlalchemy
 from app_examples.domain import CODEC, LOG, WAIT_S, Added, add, append, commands_on, logged, record, stored
 from psycopg_pool import ConnectionPool
 from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import create_async_engine
 from waiting import until
 
 import rewind
@@ -226,13 +227,16 @@ def test_a_batch_stops_although_its_server_stands_still(store, server, how, driv
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("impatient")
-def test_a_task_stops_although_its_server_stands_still(store, url, server, caplog):
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_a_task_stops_although_its_server_stands_still(store, url, server, caplog, driver):
+    async def apply(tx, *_):
+        freeze(tx.info.backend_pid if driver == "psycopg" else await tx.scalar(sqlalchemy.func.pg_backend_pid()))
+
     async def main():
         begin = partial(psycopg.AsyncConnection.connect, server)
-        async with (
-            rewind.connect_async(url) as own,
-            AsyncProjection(own, "task", CODEC, begin, lambda tx, *_: freeze(tx.info.backend_pid)),
-        ):
+        if driver == "asyncpg":
+            begin = create_async_engine(server.replace(":", "+asyncpg:", 1), poolclass=sqlalchemy.NullPool).begin
+        async with rewind.connect_async(url) as own, AsyncProjection(own, f"task {driver}", CODEC, begin, apply):
             await asyncio.to_thread(until, lambda: frozen)
 
     append(store, "s", 1)

@@ -392,8 +392,7 @@ def test_bulk_create_gets_a_series_and_its_failure_is_blamed_on_one_event(store,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("vendor", VENDORS)
-@BEGINS
-def test_parallel_runners_work_at_the_same_time(store, lines, make, begin):
+def test_parallel_runners_work_at_the_same_time_through_a_begin_that_wraps_it(store, lines, make):
     barrier, streams = threading.Barrier(2, timeout=WAIT_S), {store.partition_of(f"s{n}"): f"s{n}" for n in range(20)}
 
     def meet(_, value, __):
@@ -401,7 +400,7 @@ def test_parallel_runners_work_at_the_same_time(store, lines, make, begin):
         lines.create(n=value.n)
 
     connections["default"].close()
-    one, other = (make(meet, begin, ordered=False, parallel=True) for _ in range(2))
+    one, other = (make(meet, wrapped, ordered=False, parallel=True) for _ in range(2))
     with one, other:
         for token in [append(store, stream, n).token for n, stream in streams.items()]:
             one.wait_for(token, timeout=WAIT_S)

@@ -111,3 +111,16 @@ def test_an_invalid_url_is_refused_without_repeating_it(url):
         open_repository(url)
 
     assert "hidden" not in str(raised.value)
+
+
+def test_the_group_can_read_a_backup_in_a_folder_and_other_users_cannot(tmp_path: Path):
+    previous = os.umask(0o022)
+    try:
+        (tmp_path / "older/1").mkdir(parents=True)
+        for path in "older/2/x", "new/1/x":
+            open_repository(str(tmp_path)).write(path, b"")
+    finally:
+        os.umask(previous)
+
+    paths = "older", "new", "new/1", "new/1/x"
+    assert [stat.S_IMODE((tmp_path / path).stat().st_mode) for path in paths] == [0o750, 0o750, 0o750, 0o640]

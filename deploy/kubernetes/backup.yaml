@@ -13,7 +13,7 @@
 #     kubectl create job first-backup --from cronjob/rewind-backup
 #     kubectl exec rewind-0 -- rewind settings backup-max-age 1h
 #
-# With that setting, the status and an alert say if no backup ever succeeds. Keep copies of backup.key, backup.rewind,
+# With that setting, an alert says within an hour if the backups stop. Keep copies of backup.key, backup.rewind,
 # s3.env and cluster.key outside Kubernetes: docs/operate/restore.md needs them.
 #
 # The rest of this file is rendered from the Helm chart, by deploy/helm/render.py.
@@ -135,11 +135,15 @@ spec:
                 readOnlyRootFilesystem: true
               command: ["rewind","backup","verify","s3://BUCKET/PREFIX"]
               env:
+                - {name: REWIND_CREDENTIALS, value: /etc/rewind-backup/user/backup.rewind}
                 - {name: REWIND_BACKUP_KEY, value: /etc/rewind-backup/key/backup.key}
               envFrom:
                 - secretRef: {name: "rewind-s3"}
               volumeMounts:
                 - {name: backup-key, mountPath: /etc/rewind-backup/key, readOnly: true}
+                - {name: backup-user, mountPath: /etc/rewind-backup/user, readOnly: true}
           volumes:
             - name: backup-key
               secret: {secretName: "rewind-backup-key", defaultMode: 0440}
+            - name: backup-user
+              secret: {secretName: rewind-backup-user, defaultMode: 0440}

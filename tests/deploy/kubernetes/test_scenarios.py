@@ -353,7 +353,12 @@ def test_08_standbys_follow_a_backup_outlast_a_restart_and_take_over(kube, write
     with writer.outage():  # The writer is stopped by giving it the new addresses.
         kube.run(r"sed -i -E 's/(rewind-[0-9])\.rewind\./standby-\1.standby-rewind./g' ~/shop.rewind")
         last = back_up(kube)
-        kube.run(*manual("scale"), REPLICAS=0)
+        kube.run("kubectl exec rewind-0 -- rewind append too-late --type Said --data 1")
+        (check,) = manual("old-nodes")
+        assert "check-stopped" in kube.refusal(check, **last)
+        kube.run(*manual("go-back"), **last)
+        last = back_up(kube)
+        kube.run(check, **last)
         kube.run(of_standby(upgrade), *manual("switch"), **last)
 
     assert "rewind_standby_age_seconds" in metrics

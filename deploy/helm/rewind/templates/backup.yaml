@@ -1,6 +1,6 @@
 {{- /* The pod of a backup or a verification. Takes a list: the root, the container's name, and its command. */}}
 {{- define "rewind.backupPod" }}
-{{- $root := index . 0 }}{{ $own := $root.Values.backup }}{{ $readsCluster := eq (index . 1) "backup" -}}
+{{- $root := index . 0 }}{{ $own := $root.Values.backup -}}
 metadata:
   # Not the nodes' label, which their service and their disruption budget select.
   {{- include "rewind.podMetadata" (list $root "backup" $own) | nindent 2 }}
@@ -19,9 +19,7 @@ spec:
       {{- include "rewind.containerSettings" (list $root (include "rewind.image" $root) $own.resources) | nindent 6 }}
       command: {{ index . 2 | toJson }}
       env:
-        {{- if $readsCluster }}
         - {name: REWIND_CREDENTIALS, value: /etc/rewind-backup/user/backup.rewind}
-        {{- end }}
         - {name: REWIND_BACKUP_KEY, value: /etc/rewind-backup/key/backup.key}
       {{- with $own.envSecret }}
       envFrom:
@@ -29,19 +27,15 @@ spec:
       {{- end }}
       volumeMounts:
         - {name: backup-key, mountPath: /etc/rewind-backup/key, readOnly: true}
-        {{- if $readsCluster }}
         - {name: backup-user, mountPath: /etc/rewind-backup/user, readOnly: true}
-        {{- end }}
         {{- with $own.extraVolumeMounts }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
   volumes:
     - name: backup-key
       secret: {secretName: {{ quote $own.keySecret }}, defaultMode: 0440}
-    {{- if $readsCluster }}
     - name: backup-user
       secret: {secretName: {{ include "rewind.fullname" $root }}-backup-user, defaultMode: 0440}
-    {{- end }}
     {{- with $own.extraVolumes }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

@@ -23,6 +23,8 @@ def run(job: Job) -> None:
     if is_standby(job.release.preparation):
         job.log("all standbys are up to date and ready")
         return
+    if "original" in job.state():  # All nodes have started with it.
+        job.record(original=None)
     job.wait(lambda: _record_partitions(job))
     _finish_scale_in(job)
     if job.release.users:

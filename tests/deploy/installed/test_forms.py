@@ -24,6 +24,7 @@ from installing.deploy_files import (
     MONITORING,
     STANDBY_UNIT,
     UNIT,
+    VERIFY_UNIT,
     alert_rules,
     commands,
     grafana_dashboard,
@@ -51,7 +52,9 @@ esac
 
 
 @pytest.mark.parametrize(
-    "name", [UNIT.name, GATEWAY_UNIT.name, STANDBY_UNIT.name, BACKUP_UNIT.name, BACKUP_UNIT.with_suffix(".timer").name]
+    "name",
+    [UNIT.name, GATEWAY_UNIT.name, STANDBY_UNIT.name]
+    + [unit.with_suffix(suffix).name for unit in (BACKUP_UNIT, VERIFY_UNIT) for suffix in (".service", ".timer")],
 )
 def test_systemd_has_no_complaint_about_the_unit(tmp_path: Path, name: str) -> None:
     for file in UNIT.parent.iterdir():
@@ -81,7 +84,9 @@ def test_enabling_a_unit_makes_it_or_its_timer_start_at_boot(tmp_path: Path, nam
     assert [link.stem for link in units.glob("*.target.wants/*")] == [Path(name).stem]
 
 
-@pytest.mark.parametrize("unit", [UNIT, BACKUP_UNIT, GATEWAY_UNIT, STANDBY_UNIT], ids=lambda unit: unit.stem)
+@pytest.mark.parametrize(
+    "unit", [UNIT, BACKUP_UNIT, VERIFY_UNIT, GATEWAY_UNIT, STANDBY_UNIT], ids=lambda unit: unit.stem
+)
 def test_the_unit_s_exposure_is_at_most_2_of_10(unit: Path) -> None:
     run("systemd-analyze", "security", "--offline=true", "--threshold=20", unit)
 

@@ -224,11 +224,15 @@ def test_the_backup_unit_keeps_to_its_confinement_and_the_machines_are_restored_
     (install, expect_backups), operator = commands(BACKUP_UNIT), machines.prometheus
     words = partial(unit_words, unit=BACKUP_UNIT)
     (user,), (variables,), (mask,) = words("User"), words("EnvironmentFile"), words("UMask")
-    operator.shell(*before_systemctl(install), f"chown {user} {BACKUPS}", f"echo REPOSITORY={BACKUPS} >> {variables}")
+    operator.shell(
+        *before_systemctl(install),
+        f"chown {user}:rewind {BACKUPS} && chmod 2750 {BACKUPS}",
+        f"echo REPOSITORY={BACKUPS} >> {variables}",
+    )
     machines.wait_well()
     events = operator.shell(f"{AS_OPERATOR}rewind --json read order-1")
-    operator.shell(*expect_backups)
     machines.wait_answered(alert_rules()["RewindBackupFails"])
+    operator.shell(*expect_backups)
 
     back_up = partial(
         operator.shell,

@@ -66,12 +66,12 @@ def stored_streams(machine, server="a.example"):
 
 
 def schedule_backups(machine, clone):
-    install, _ = commands(BACKUP_UNIT)
+    install, _ = commands(BACKUP_UNIT if clone == "/clone" else machine.root / "old/deploy/systemd" / BACKUP_UNIT.name)
     machine.shell(
         f"cd {clone}",
         *install,
         "echo REPOSITORY=/mnt/backups >>/etc/rewind-backup/backup.env",
-        "chown rewind-backup /mnt/backups",
+        "chown rewind-backup:rewind /mnt/backups && chmod 2750 /mnt/backups",
     )
 
 
@@ -160,7 +160,8 @@ def test_all_services_are_upgraded_from_the_last_release_and_rolled_back_without
             assert switch(OLD_VERSION, [*nodes[::-1], other]) == 0
             check(OLD_VERSION)
 
-            other.shell("sed -i 's,^ExecStart=,&/bin/false ,' /etc/systemd/system/rewind-standby.service")
+            dying = 'ExecStart=/bin/sh -c "sleep 0.5; exit 1" '  # systemd counts its restart only after the check.
+            other.shell(f"sed -i 's,^ExecStart=,{dying},' /etc/systemd/system/rewind-standby.service")
             other.shell("systemctl daemon-reload")
             assert switch(VERSION, [other]) != 0, "a service that no longer starts must end the upgrade"
 
@@ -213,11 +214,11 @@ def test_a_standby_outlasts_a_kill_a_reboot_and_an_outage_is_missed_when_stopped
             until(lambda: new.unit("rewind-node")["ActiveState"] == "failed")
             assert "is a standby of cluster" in new.shell("journalctl --unit rewind-node")
 
-        old.shell("systemctl disable --now rewind-backup.timer")
+        old.shell("systemctl start rewind-backup-verify", "systemctl disable --now rewind-backup.timer")
         chosen = "ID={} TIME={}".format(*back_up(old))
         old.shell(chosen, block("standby-old-nodes"))
         assert "Restored" in new.shell(chosen, block("standby-switch"))
-        new.shell(enable[-1])
+        new.shell(enable[-1], block("standby-finish"))
         new.cut_power()
         new.boot()
 

@@ -14,6 +14,7 @@ DEPLOY = ROOT / "deploy"
 CLONE = f"{ROOT}:/clone:ro"  # as a volume
 UNIT = DEPLOY / "systemd/rewind-node.service"
 BACKUP_UNIT = DEPLOY / "systemd/rewind-backup.service"
+VERIFY_UNIT = DEPLOY / "systemd/rewind-backup-verify.service"
 GATEWAY_UNIT = DEPLOY / "systemd/rewind-gateway.service"
 STANDBY_UNIT = DEPLOY / "systemd/rewind-standby.service"
 DOCKERFILE = DEPLOY / "container/Dockerfile"

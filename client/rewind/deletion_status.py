@@ -24,6 +24,7 @@ class Deletions:
     """The result of `Store.deletions`. All that was deleted, erased or expired before `gone_before` is gone.
 
     `gone_before` never goes back. It equals `as_of`, the cluster's time of this answer, while no deletion waits.
+    Compare it with a tombstone's `time` or an earlier `as_of`, never with your clock: timestamps may be ahead of that.
     """
 
     gone_before: datetime

@@ -28,7 +28,7 @@ def steps_of(procedure):
 
 def last_command(procedure):
     """Return a procedure's line of the checklist's last block."""
-    (line,) = (each for each in block(*steps_of(procedure)[-1][1]).splitlines() if f" {procedure} " in each)
+    (line,) = (each for each in block(*steps_of(procedure)[-1][1]).splitlines() if procedure in each.split())
     return line
 
 

@@ -3,7 +3,7 @@
 A *chain* is a full backup with its increments, and a *recovery point* is a time up to which it has all events. A chain
 that cannot be verified never keeps the others from being verified.
 
-Neither `verify` nor `list` contacts a node, and both name what they cannot read. With `--latest` or `--until`, `verify`
+Neither `verify` nor `list` needs a node, and both name what they cannot read. With `--latest` or `--until`, `verify`
 falls back to another chain as a restore does, and exits with 0 if one is intact up to that time. It then names the
 protections that the restore would refuse to undo. A wrong key or an unreachable repository exits with 1, but is not
 recorded as damage.
@@ -18,7 +18,7 @@ from rewind.backup.runtime import BackupSteps, Progress, Runtime, wait
 from rewind.backup.summary import summarize
 from rewind.backup.verification import Verdict, Verifier, list_chains
 from rewind_cluster.backups.catalog import Catalog
-from rewind_cluster.backups.chains import Chain, describe_compacted
+from rewind_cluster.backups.chains import Chain, describe_compacted, describe_skipped
 from rewind_cluster.backups.clusters import Clusters
 from rewind_cluster.backups.errors import BackupError, NewerFormatError, UnreadableFolderError, WrongKeyError
 from rewind_cluster.backups.keys import BackupKey
@@ -26,6 +26,7 @@ from rewind_cluster.backups.later_changes import LaterReader
 from rewind_cluster.backups.names import FileName
 from rewind_cluster.backups.reader import read_header, renamed_files
 from rewind_cluster.backups.repository import Repository
+from rewind_cluster.protocol.client_messages import BackupProblem
 from rewind_cluster.util.formatting import shown_time
 
 CLUSTER_FOLDER = re.compile(r"[0-9a-f]{32}/")
@@ -48,11 +49,16 @@ class Output(Protocol):
 
 
 class Audit:
-    """The verification of the backup of one cluster, or of all if `cluster_id` is empty."""
+    """The verification of the backup of one cluster, or of all if `cluster_id` is empty.
+
+    Afterwards, `problems` has what the status of a cluster should show, by its ID. The key "" stands for every cluster.
+    """
 
     def __init__(
         self, runtime: Runtime, repository: Repository, cluster_id: str, keys: Sequence[BackupKey], output: Output
     ) -> None:
+        self.problems: dict[str, BackupProblem] = {}
+        self._newest: dict[str, Chain] = {}  # each cluster's newest complete chain
         self._runtime = runtime
         self._repository = repository
         self._cluster_id = cluster_id
@@ -74,7 +80,7 @@ class Audit:
                 continue
             was_pruned |= verdict is None
             if verdict is not None and (chain.sizes or verdict.problems):
-                self._output.verdict(verdict)
+                self._conclude(verdict)
                 passed &= not verdict.problems
                 has_recovery_point |= verdict.until_us is not None
         if passed and not has_recovery_point:
@@ -86,7 +92,7 @@ class Audit:
     def verify_restore(self, until_us: int | None) -> BackupSteps[bool]:
         """Verify what a restore would use, by default to the newest time. Return whether each cluster's would work."""
         chains, unreadable = yield from self._list()
-        if not (newest := {chain.cluster_id: chain for chain in chains if chain.listed_until_us}):
+        if not (newest := self._newest):
             raise self._no_backup()
         # A folder that cannot be listed matters only if it may hold a cluster's newest recovery point.
         passed = all(
@@ -108,7 +114,7 @@ class Audit:
         for chain in reversed(chains):
             points = chain.points_covering(time_us)
             if not points and (chain.listed_until_us or 0) >= time_us:
-                self._output.verdict(Verdict(chain, problems=list(chain.holes)))
+                self._conclude(Verdict(chain, problems=list(chain.holes)))
             for point in points:
                 try:
                     verdict = yield from verifier.verify_point(chain, point, self._show_progress)
@@ -122,15 +128,23 @@ class Audit:
                     if header.since_us <= time_us:
                         refusals = partial(self._refusals, chain.cluster_id, time_us)
                         verdict.refusals = yield from wait(self._runtime.call(refusals))
+                        if skipped := describe_skipped(chains, time_us, self._runtime.wall_us()):
+                            verdict.refusals.append(skipped)
                         self._output.verdict(verdict)
                         return True
                     compacted_us.append(header.since_us)
-                self._output.verdict(verdict)
+                self._conclude(verdict)
         if compacted_us:
             self._output.error(describe_compacted(chains, time_us, min(compacted_us)))
         else:
             self._output.error(f"no intact chain of cluster {chains[0].cluster_id} covers {shown_time(time_us)}")
         return False
+
+    def _conclude(self, verdict: Verdict) -> None:
+        """Pass a result on. Damage to an older chain is no problem for the status, because no run could end that."""
+        self._output.verdict(verdict)
+        if verdict.problems and self._newest.get(verdict.chain.cluster_id, verdict.chain) is verdict.chain:
+            self.problems[verdict.chain.cluster_id] = BackupProblem.DAMAGE
 
     def _refusals(self, cluster_id: str, until_us: int) -> list[str]:
         """Return the messages with which a restore to a time would refuse to undo protections."""
@@ -158,6 +172,9 @@ class Audit:
         chains = yield from list_chains(self._runtime, self._repository, self._cluster_id, errors.append)
         for error in errors:
             self._output.warn(str(error))
+        self._newest = {chain.cluster_id: chain for chain in chains if chain.listed_until_us}
+        if not self._newest and not errors:
+            self.problems[self._cluster_id] = BackupProblem.MISSING
         return chains, [error.folder for error in errors if CLUSTER_FOLDER.match(error.folder)]
 
     def _keys_for(self, chain: Chain, chains: Sequence[Chain]) -> Sequence[BackupKey]:

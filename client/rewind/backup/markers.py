@@ -4,17 +4,19 @@ A *chain* is a full backup with its increments. It is *complete* once the full b
 `verified-TIME` says that a complete chain was intact, and `damaged-TIME` that it was not. `TIME` is the verifying
 machine's clock in microseconds. Since that clock may be wrong, markers are never ordered by it: a damaged marker stays
 valid until a successful verification deletes it.
+
+`seen-TIME` says when a run has first seen a chain whose timestamps are ahead of the clock. Its age counts from then.
 """
 
 import re
 
 from rewind_cluster.backups.chains import Chain
 
-VERIFIED, DAMAGED = "verified", "damaged"
+VERIFIED, DAMAGED, SEEN = "verified", "damaged", "seen"
 VALID_FOR_US = 86_400 * 1_000_000
 CLOCK_SKEW_MAX_US = 300 * 1_000_000  # Two clocks that differ by less are both considered right.
 
-_MARKER = re.compile(rf".*/({VERIFIED}|{DAMAGED})-(\d{{1,20}})", re.ASCII)
+_MARKER = re.compile(rf".*/({VERIFIED}|{DAMAGED}|{SEEN})-(\d{{1,20}})", re.ASCII)
 
 
 def marker_path(chain: Chain, result: str, wall_us: int) -> str:
@@ -27,9 +29,21 @@ def is_marker(path: str) -> bool:
     return bool(_MARKER.fullmatch(path))
 
 
-def marker_paths(chain: Chain) -> list[str]:
-    """Return the paths of a chain's markers."""
-    return [file.path for file in chain.others if is_marker(file.path)]
+def marker_paths(chain: Chain, *kinds: str) -> list[str]:
+    """Return the paths of a chain's markers, by default of all kinds."""
+    found = (_MARKER.fullmatch(file.path) for file in chain.others)
+    return [marker[0] for marker in found if marker and (not kinds or marker[1] in kinds)]
+
+
+def is_ahead(chain: Chain, now_us: int) -> bool:
+    """Return whether a chain's first recovery point lies in the future."""
+    return (chain.first_point_us or 0) > now_us + CLOCK_SKEW_MAX_US
+
+
+def completed_us(chain: Chain, now_us: int) -> int:
+    """Return the time from which a chain's age counts, or 0 if it is not complete."""
+    seen_us = _times_us(chain, SEEN) if is_ahead(chain, now_us) else ()
+    return max(seen_us, default=chain.first_point_us or 0)
 
 
 def is_marked_damaged(chain: Chain) -> bool:

@@ -25,7 +25,7 @@ from rewind_cluster.backups.repository import OnUnreadable, Repository
 class Verdict:
     """The result for one chain. `until_us` and `events` are those of its last recovery point before any damage.
 
-    `refusals` says why a restore to a chosen time needs `--undo-protections`, although the chain is intact up to it.
+    `refusals` says why a restore to a chosen time is refused, although the chain is intact up to it.
     """
 
     chain: Chain
@@ -165,7 +165,7 @@ class Verifier:
         try:
             if verdict.problems or verdict.until_us:
                 yield from wait(self._runtime.call(partial(self._repository.write, path, b"")))
-            for old in markers.marker_paths(chain):
+            for old in markers.marker_paths(chain, markers.VERIFIED, markers.DAMAGED):
                 if old != path:
                     yield from wait(self._runtime.call(partial(self._repository.delete, old)))
         except RepositoryError as error:

@@ -7,7 +7,7 @@ backup logic is written as generators (`BackupSteps`), which `drive` runs to the
 import shlex
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
@@ -29,7 +29,7 @@ from rewind.backup.summary import Summary, summarize
 from rewind.backup.threaded import ThreadedRuntime
 from rewind.backup.verification import Verdict, list_chains
 from rewind.blocking.store import Store
-from rewind.cli.deletions import wait_until_gone
+from rewind.cli.deletions import limit_of, wait_until_gone
 from rewind.cli.options import Options, print_json
 from rewind.cli.output import format_time, result_console, text_table
 from rewind.cli.terminal import EscapingConsole
@@ -46,6 +46,7 @@ from rewind_cluster.backups.errors import (
 from rewind_cluster.backups.keys import BackupKey, read_backup_keys
 from rewind_cluster.backups.repository import Repository
 from rewind_cluster.errors import InvalidArgumentError
+from rewind_cluster.protocol.client_messages import BackupProblem
 from rewind_cluster.util.formatting import format_bytes, shown_time
 from rewind_cluster.util.interruptible import call_interruptibly
 from rewind_cluster.util.signals import handling
@@ -257,7 +258,7 @@ def purge(
         found = store.deletions()
         if before is not None and before > found.as_of:
             raise click.UsageError(f"--before is in the future: the cluster's time is {format_time(found.as_of)}")
-        if found.gone_before < (limit := before or found.as_of):
+        if found.gone_before < (limit := limit_of(before, found)):
             click.echo(
                 "The nodes still have deleted data. To shorten the wait, lower the setting defrag-every.", err=True
             )
@@ -388,10 +389,26 @@ def verify_chains(
     """Verify the chains of one cluster, or of all with "", or only what a restore would use. Return the exit code."""
     with closing(ThreadedRuntime()) as runtime, closing(Printer(options)) as printer:
         audit = Audit(runtime, repository, cluster_id, keys, printer)
-        passed = drive(audit.verify_restore(until_us) if latest or until_us else audit.verify_all())
+        try:
+            passed = drive(audit.verify_restore(until_us) if latest or until_us else audit.verify_all())
+        except BackupError:
+            _report_problems(options, audit.problems, printer)
+            raise
+        _report_problems(options, audit.problems, printer)
         if passed:
             call_interruptibly(lambda: _warn_of_descendants(repository, cluster_id, printer.warn))
     return 0 if passed else EXIT_DAMAGED
+
+
+def _report_problems(options: Options, problems: Mapping[str, BackupProblem], printer: Printer) -> None:
+    """Tell the cluster if its own backup cannot be restored. The verification's result does not depend on that."""
+    if not problems:
+        return
+    with suppress(RewindError), _connected(options, printer) as (_, source):
+        problem = problems.get(drive(source.connect())) or problems.get("")
+        if problem is None or drive(source.report_problem(problem)):
+            return
+    printer.warn("no node could be told of this, so there is no alert: that needs the servers and credentials of a run")
 
 
 def _warn_of_descendants(repository: Repository, cluster_id: str, warn: Callable[[str], None]) -> None:

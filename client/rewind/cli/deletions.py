@@ -3,7 +3,7 @@
 import math
 import time
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import click
@@ -13,7 +13,8 @@ from rewind.cli.options import Options, pass_options, print_json, wait_options, 
 from rewind.cli.output import escape_text, format_time, result_console, text_table
 from rewind.deletion_status import Deletions, WaitingPartition
 from rewind.errors import DeadlineExceeded, Unavailable
-from rewind_cluster.util.formatting import listed, partition_list
+from rewind_cluster.clock import CLOCK_AHEAD_MAX_US
+from rewind_cluster.util.formatting import MICROSECOND, format_age, listed, partition_list
 
 # The pause between two polls grows, because each counts as a read, after which a node throttles the awaited work for
 # half a second.
@@ -21,6 +22,8 @@ POLL_S_MIN = 0.5
 POLL_S_MAX = 5.0
 POLL_GROWTH = 1.1
 EXIT_NOT_GONE = 1
+CLOCKS_AGREE = timedelta(seconds=1)
+CLIENTS_LEAD_MAX = CLOCK_AHEAD_MAX_US * MICROSECOND + CLOCKS_AGREE
 
 
 @click.command(short_help="Show whether deleted data is gone from all disks.")
@@ -60,8 +63,7 @@ def deletions(options: Options, before: datetime | None, wait_s: float | None) -
     """
     with options.cluster() as store:
         found = store.deletions()
-        # The cluster's clock defines the present, because this machine's may be behind a recent deletion's time.
-        limit = before or found.as_of
+        limit = limit_of(before, found)
         if wait_s is not None:
             found = wait_until_gone(store, found, limit, wait_s)
     is_gone = limit <= found.gone_before
@@ -74,6 +76,25 @@ def deletions(options: Options, before: datetime | None, wait_s: float | None) -
             f"rewind: not done after {wait_s:g} s. The work continues: repeat the command to wait again", err=True
         )
     return 0 if is_gone else EXIT_NOT_GONE
+
+
+def limit_of(before: datetime | None, found: Deletions) -> datetime:
+    """Return the cluster's time before which all deletions are stamped that were made before a typed time, or by now.
+
+    After a clock was ahead, timestamps stand almost still until the clocks reach them. Any deletion may then be
+    stamped as late as the cluster's present. A client's wrong clock causes the same, for a minute at most.
+    """
+    lead = found.as_of - datetime.now(UTC)
+    if lead > CLIENTS_LEAD_MAX:
+        click.echo(
+            f"rewind: warning: the cluster's timestamps are {format_age(int(lead.total_seconds()))} ahead of this "
+            "machine's clock, so all its deletions count, whatever their times",
+            err=True,
+        )
+        return max(before or found.as_of, found.as_of)
+    if before is not None and before < found.as_of and lead > CLOCKS_AGREE:
+        return min(before + CLIENTS_LEAD_MAX, found.as_of)
+    return before or found.as_of
 
 
 def wait_until_gone(store: Store, found: Deletions, limit: datetime, wait_s: float = math.inf) -> Deletions:

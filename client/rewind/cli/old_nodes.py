@@ -20,9 +20,9 @@ CONNECT_S = 3.0  # This allows for a lost packet on the way to another continent
 
 
 class OldNode(NamedTuple):
-    """What was found at an address."""
+    """What was found at an address. `is_off` is None if its name cannot be resolved."""
 
-    is_off: bool
+    is_off: bool | None
     text: str
 
 
@@ -36,7 +36,7 @@ def _ask(target: Target, address: str, cluster_id: str) -> OldNode:
     try:
         socket.create_connection(split(address), CONNECT_S).close()
     except (socket.gaierror, UnicodeError) as error:
-        return OldNode(False, f"{address} cannot be resolved ({error}): correct it, or leave out a name that is gone")
+        return OldNode(None, f"{address} cannot be resolved ({error})")
     except OSError as error:
         return OldNode(True, f"{address} accepts no connection ({error.strerror or error})")
     try:

@@ -8,13 +8,14 @@ A chain is a tree, because concurrent runs may continue the same file. Each path
 
 from bisect import bisect_left, insort
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from operator import attrgetter
 from zlib import crc32
 
 from rewind_cluster.backups.errors import MissingFileError
 from rewind_cluster.backups.names import FileName, chain_start_us, split_path
 from rewind_cluster.backups.repository import StoredFile
+from rewind_cluster.clock import CLOCK_AHEAD_MAX_US
 from rewind_cluster.util.formatting import shown_time
 
 
@@ -130,6 +131,22 @@ def describe_compacted(chains: Iterable[Chain], until_us: int, since_us: int) ->
     return (
         f"no backup covers {shown_time(until_us)}, because the logs were compacted before they were backed up: "
         f"the nearest that --until can have is {nearest}"
+    )
+
+
+def describe_skipped(chains: Sequence[Chain], until_us: int, wall_us: int) -> str:
+    """Return the error's text for a past time that the cluster's timestamps may have skipped, or "".
+
+    After a clock was ahead, all events are stamped ahead. A restore to a time by the wall clock would lack them all,
+    also those that were written long before that time.
+    """
+    next_us = min((point.time_us for each in chains for point in each.points_covering(until_us)), default=0)
+    if not until_us <= wall_us + CLOCK_AHEAD_MAX_US < next_us - CLOCK_AHEAD_MAX_US:
+        return ""
+    return (
+        f"the cluster's timestamps are ahead of this machine's clock, so a restore to {shown_time(until_us)} may lack "
+        f"events from long before then: the next recovery point is {shown_time(next_us)}. Give --until the `time` of "
+        "an event or a recovery point, or restore with --force"
     )
 
 

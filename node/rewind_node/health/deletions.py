@@ -18,6 +18,7 @@ def deletions_status(state: State) -> DeletionsStatus:
             {
                 "partition": row.partition,
                 "since": shown_time(microseconds(row.since)),
+                "age_s": state.age_us(row.since) // 1_000_000,
                 "stage": row.stage,
                 "nodes": list(row.nodes),
             }

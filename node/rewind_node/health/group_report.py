@@ -1,9 +1,9 @@
 """Consumer groups in the node's metrics and status: lag, parked (dead-lettered) events, and unassigned partitions."""
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 from itertools import islice
 
-from rewind_cluster.clock import microseconds
 from rewind_cluster.protocol.group_messages import NO_MEMBER
 from rewind_cluster.protocol.peer_messages import GroupReport, MembersReport
 from rewind_cluster.status import GroupSummary
@@ -41,7 +41,8 @@ def measure_group_ages(state: State) -> None:
     known = {partition: ages for partition, ages in state.metrics.group_ages.items() if partition in led}
     new: dict[int, dict[str, int]] = {partition: {} for partition in led if partition not in known}
     by_partition = state.metrics.group_ages = new | known
-    time_us, lookups = state.clocks.agreed_us(state.now_us), 0
+    age_us = partial(state.timestamp_ages.age_us, now_us=state.now_us, wall_us=state.clocks.agreed_us(state.now_us))
+    lookups = 0
 
     def measure(replica: DataPartition) -> None:
         nonlocal lookups
@@ -52,7 +53,7 @@ def measure_group_ages(state: State) -> None:
             if group_state.lag(replica.index.position(context)) > 0:
                 owner, position = ("age", replica.partition, context, group), group_state.settled_through + 1
                 stamp = state.store.engine.cache.attempt(owner, _timestamp_at, state, replica, context, position)
-                age_s = before.get(name, 0) if isinstance(stamp, Waiting) else (time_us - microseconds(stamp)) // 10**6
+                age_s = before.get(name, 0) if isinstance(stamp, Waiting) else age_us(stamp) // 10**6
                 lookups += 1
             ages[name] = age_s
 

@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING, ClassVar
 import msgspec
 from msgspec.structs import replace
 
-from rewind_cluster.clock import microseconds
 from rewind_cluster.deletion.progress import FilesReport, Stage, WaitingReport
 from rewind_cluster.entry import Entry
 from rewind_cluster.errors import DamagedError
@@ -200,7 +199,7 @@ class Defragmenter:
         if not 0 <= state.wall_us - self._note.began_wall_us < every_us:
             return self._would_help(files)
         blocked = (row for row in waiting if row.stage in DEFRAG_STAGES and state.me.name in row.nodes)
-        overdue = {row.partition for row in blocked if state.wall_us - microseconds(row.since) >= every_us}
+        overdue = {row.partition for row in blocked if state.age_us(row.since) >= every_us}
         return self._would_help([each for each in files if each.partition in overdue])
 
     def _would_help(self, files: Collection[FilesReport]) -> bool:

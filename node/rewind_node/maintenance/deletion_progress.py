@@ -16,7 +16,6 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from rewind_cluster.clock import microseconds
 from rewind_cluster.deletion.progress import DeletionsReport, FilesReport, Stage, WaitingReport
 from rewind_node.maintenance.compactor import Compactor
 from rewind_node.maintenance.defragmenter import Defragmenter
@@ -91,7 +90,7 @@ class DeletionProgress:
         rows = (self._lead(each, by_partition[each.partition], reports) for each in led if each.is_complete)
         state.deletions = replace(state.deletions, waiting=tuple(filter(None, rows)))
         oldest = min((row.since for row in all_waiting(state)), default=0)
-        state.metrics.deletion_waiting = max(0, state.wall_us - microseconds(oldest)) // 1_000_000 if oldest else 0
+        state.metrics.deletion_waiting = state.age_us(oldest) // 1_000_000 if oldest else 0
 
     def _lead(
         self, replica: DataPartition, files: Files, reports: Mapping[str, DeletionsReport]

@@ -81,6 +81,20 @@ def test_a_clock_that_is_a_year_ahead_deletes_nothing(two, wrong):
     assert "correct the wrong clock" in process.warnings[0]
 
 
+def test_chains_are_replaced_and_pruned_in_time_while_the_cluster_s_timestamps_are_ahead(model):
+    model.logs.ahead_us[1] = YEAR_US
+    policy, chains = {"full_every_us": 2 * DAY_US, "keep_us": 2 * DAY_US}, []
+    for _ in range(4):
+        model.run(**policy)
+        model.verify()
+        chains.append(len(model.chains))
+        model.advance(DAY_US + 1_000_000)
+    first, second = model.chain_names
+
+    assert (chains, model.run(**policy).point.pruned) == ([1, 1, 2, 2], [first])
+    assert model.chain_names[0] == second
+
+
 @pytest.mark.parametrize("verified", ["never", "two days ago", "by a machine a year ahead"])
 def test_a_corrupt_newer_chain_is_found_before_anything_is_deleted(two, verified):
     if verified != "never":

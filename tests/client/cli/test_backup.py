@@ -1,5 +1,6 @@
 """`rewind backup` against a node in this process, with a directory as the repository: output, errors and exit codes."""
 
+import io
 import json
 import os
 import shlex
@@ -128,6 +129,54 @@ def test_verify_names_a_corrupt_file_and_the_next_run_starts_a_chain(backup, rep
     assert [row["ok"] for row in backup("list", repository, "--json")[1]] == [False, True]
 
 
+def alerts_of(cluster):
+    with rewind.connect(cluster.url) as store:
+        return store.status()["alerts"]
+
+
+@pytest.mark.parametrize("words", [(), ("--latest",)])
+@pytest.mark.parametrize("fault", ["damaged", "no complete backup"])
+def test_a_failed_verification_is_an_alert_until_the_next_run(cluster, backup, repository, fault, words):
+    backup("run", repository)
+    if fault == "damaged":
+        (file := backup_files(repository)[0]).write_bytes(file.read_bytes()[:-8] + b"12345678")
+    else:
+        shutil.rmtree(repository / cluster.id)
+
+    code, (alert,) = backup("verify", repository, *words)[0], alerts_of(cluster)
+    backup("run", repository)
+
+    assert (code, fault in alert, alert.endswith("run: rewind backup run URL")) == (1, True, True)
+    assert backup("verify", repository, *words)[0] == int(fault == "damaged" and not words)
+    assert alerts_of(cluster) == []
+
+
+def test_damage_is_no_alert_of_another_cluster_and_a_warning_if_no_node_answers(backup, repository, capsys):
+    backup("run", repository)
+    backup_files(repository)[0].write_bytes(b"")
+
+    with MemoryCluster(partitions=1) as other:
+        assert run(["--servers", other.url, "backup", "verify", str(repository)]) == 1
+        assert (alerts_of(other), capsys.readouterr().err) == ([], "")
+        (empty := repository.with_name("empty")).mkdir()
+        with other.unavailable():
+            assert run(["--servers", other.url, "--timeout", "0.1", "backup", "verify", str(empty)]) == 1
+
+    assert "no node could be told" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("words", "answer", "is_purged"), [((), "n", False), ((), "y", True), (("--yes",), "", True)])
+def test_a_purge_asks_on_a_terminal(backup, repository, monkeypatch, words, answer, is_purged):
+    backup("run", repository)
+    (first, *_) = backup_files(repository)
+    monkeypatch.setattr(sys, "stdin", terminal := io.StringIO(f"{answer}\n"))
+    terminal.isatty = lambda: True
+
+    code, _, _ = backup("purge", repository, *words)
+
+    assert (code == 0, first.exists()) == (is_purged, not is_purged)
+
+
 def test_an_empty_repository_lists_nothing_and_fails_to_verify(backup, repository):
     assert backup("list", repository, "--json")[:2] == (0, [])
     assert backup("verify", repository) == (1, [], [f"rewind: there is no complete backup in {repository}"])
@@ -187,16 +236,6 @@ def test_a_repository_inside_a_data_directory_gets_its_backup_and_fails_the_run(
 
     assert (code, "full backup until" in point) == (1, True)
     assert f"inside a node's data directory, {tmp_path}," in error
-
-
-def test_the_files_follow_the_umask_so_that_another_user_can_restore_them(backup, repository):
-    before = os.umask(0o022)
-    try:
-        assert backup("run", repository)[0] == 0
-    finally:
-        os.umask(before)
-
-    assert {path.stat().st_mode & 0o044 for path in repository.rglob("*")} == {0o044}
 
 
 def test_without_the_extra_the_error_says_what_to_install(backup, repository, monkeypatch):

@@ -15,8 +15,7 @@ ID = "a" * 32
 @pytest.mark.parametrize(
     ("words", "reason"),
     [
-        (("checklist", "restore", ID), "give the TIME"),
-        (("checklist", "recovery", ID, "2026-01-01T00:00Z"), "except after a recovery"),
+        (("checklist", "recovery", ID, "2026-01-01T00:00Z"), "a recovery has no TIME"),
         (("checklist", "switch", ID, "noon"), "not an ISO time"),
         (("checklist", "switch", ID, "2026-01-01 12:00"), "has no time zone"),
         (("checklist", "switch", ID, "2026-01-01T00:00Z", "old.example"), "is not HOST:PORT"),
@@ -31,7 +30,7 @@ def test_wrong_arguments_are_refused_without_a_cluster(words, reason):
 
 
 def test_a_cluster_that_began_empty_has_missed_the_restore(memory):
-    done = command("--servers", memory.url, "checklist", "restore", ID, "2026-01-01T00:00Z")
+    done = command("--servers", memory.url, "checklist", "restore")
 
     assert (done.code, done.out.startswith("missing: restore:"), "empty disks" in done.out) == (1, True, True)
 
@@ -62,4 +61,4 @@ def test_a_mistyped_name_is_not_taken_for_an_old_node_that_is_off(monkeypatch):
 
     (found,) = ask_old_nodes(parse_target("127.0.0.1:1"), ["lod.example:7070"], ID)
 
-    assert (found.is_off, "cannot be resolved" in found.text) == (False, True)
+    assert (found.is_off, "cannot be resolved" in found.text) == (None, True)

@@ -179,7 +179,7 @@ def test_deleted_events_and_the_wait_for_their_removal_are_shown(page):
     expect(page.locator("summary")).to_contain_text(["$truncated", "$erased", "erased", "two"])
     expect(page.locator("#events .hint")).to_have_text("Earlier events were deleted or have expired.")
 
-    waiting = [{"partition": 1, "since": "2020-01-01T00:00:00.000000Z", "stage": "no-space", "nodes": ["n2"]}]
+    waiting = [{"partition": 1, "since": "2020-01-01T00:00:00Z", "age_s": 90, "stage": "no-space", "nodes": ["n2"]}]
     page.route(
         "**/api/status*",
         lambda route: route.fulfill(json=page.request.get("/api/status").json() | {"deletions": {"waiting": waiting}}),

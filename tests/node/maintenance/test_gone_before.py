@@ -136,6 +136,8 @@ def all_nodes_are_up(script):
 
 
 def a_member_is_down(script):
+    for host in script.hosts:  # The time of waiting must grow although a clock was once a day ahead.
+        host.state.clock.observe((host.state.wall_us + 86_400 * 10**6) << 12)
     script.write("secret-a")
     script.run(200)
     script.hosts[2].crash()
@@ -143,7 +145,8 @@ def a_member_is_down(script):
 
     script.assert_stays("down", ["n3"])
     assert not any("deleted data" in line for line in status(script.hosts[3].state)["attention"])
-    assert script.hosts[3].state.metrics.deletion_waiting >= 9
+    assert script.hosts[3].state.metrics.deletion_waiting >= 8
+    assert status(script.hosts[3].state)["deletions"]["waiting"][0]["age_s"] >= 8
     script.hosts[2].start()
 
     script.until_gone()

@@ -153,7 +153,7 @@ def test_the_list_of_a_recovery_loses_no_reaction_and_repeats_no_charge(make_clu
             cluster.serve()
         elif name == "checklist-finish":
             assert command("--servers", cluster.servers, "settings", "backup-max-age", "never").code == 0
-            shop.start_and_check(last_command("recovery"), ID=old_id)
+            shop.start_and_check(last_command("recovery"))
         elif name != "restore-renew":  # This cluster has no key, and so no users.
             shop.follow(block(name), NAME="booking", SINCE=since)
 
@@ -162,7 +162,7 @@ def test_the_list_of_a_recovery_loses_no_reaction_and_repeats_no_charge(make_clu
 
 def test_the_list_of_a_restore_loses_no_reaction_and_repeats_no_charge(make_cluster, tmp_path, monkeypatch):
     cluster = make_cluster(nodes=1, partitions=2).serve()
-    shop, (node,), old_id = Shop(cluster, tmp_path, monkeypatch), cluster.nodes, cluster.status()["cluster_id"]
+    shop, (node,) = Shop(cluster, tmp_path, monkeypatch), cluster.nodes
     since, restored = shop.work_until_behind(), datetime.now(UTC).isoformat()
     shop.work_on_what_will_be_lost()
     (backups := tmp_path / "backups").mkdir()
@@ -177,7 +177,7 @@ def test_the_list_of_a_restore_loses_no_reaction_and_repeats_no_charge(make_clus
             cluster.serve()
         elif name == "checklist-finish":
             assert command(*backup).code == 0
-            shop.start_and_check(last_command("restore"), ID=old_id, TIME=restored, OLD=cluster.servers)
+            shop.start_and_check(last_command("restore"))
         elif name != "restore-renew":  # This cluster has no key, and so no users.
             shop.follow(block(name), NAME="booking", SINCE=since)
 

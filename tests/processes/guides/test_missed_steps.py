@@ -9,7 +9,7 @@ import re
 import shlex
 import shutil
 import subprocess
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from itertools import takewhile
 from types import SimpleNamespace
 
@@ -23,7 +23,10 @@ from real_nodes.shell import run_script
 from waiting import until
 
 import rewind
+from rewind.cli.cluster_operator import ClusterOperator
 from rewind_node.cli import execute
+from rewind_node.storage.data_directory import DataDirectory
+from rewind_node.storage.log.prepared import mark_standby
 from rewind_node.tools.local.local_cluster import NodeExitedError
 
 pytestmark = pytest.mark.processes
@@ -40,7 +43,7 @@ NAMED = {
     "Stop and check the old nodes": "missing: old-nodes|missing: restore",
     "Set the old data aside": "missing: nodes",
     "Restore on each": "missing: restore",
-    "Finish the restore": "missing: restore",
+    "Finish the restore": "missing: nodes",
     "Recover on every node": "missing: recovery|missing: nodes",
     "Add the backup": "unchecked: old-backup",
     "Start the n": "missing: nodes",
@@ -92,10 +95,13 @@ class Operator:
         self._repository, self._applications_use = self.old.directory / "repository", self.old
         self._variables = {"URL": self._repository, "ID": template.cluster_id, "TIME": template.until}
         self._variables |= {"OLD": self.old.servers, "K": 2 if procedure == "split" else ""}
-        self.check_output = ""
+        self.check_output = self.last_flags = ""
         self.old.serve()
         if procedure in ("switch", "split"):
             self._run_standby()
+        elif procedure == "restore":  # The template's backup has the address of another port.
+            self.old.admin("status", "--wait")
+            self._variables["TIME"] = json.loads(self._back_up(self.old))["until"]
         self._write()
 
     def _run_standby(self):
@@ -104,6 +110,9 @@ class Operator:
             self._install()
         script = standby_unit.install(beside_node=self.new is self.old) + standby_unit.start(0)
         assert "Restored" in self.run(re.sub(r" --follow| --http-listen \S+", "", script))
+        path = self.new.nodes[0].directory / ("split" if self.new is self.old else "")
+        with closing(DataDirectory.open(path)) as directory:
+            mark_standby(directory.store, is_standby=True)
 
     @staticmethod
     def _folder(path):
@@ -136,6 +145,7 @@ class Operator:
             "restore URL": f"restore $URL --backup-key {self.old.directory / 'backup.key'}",
             "--lost n2,n3": "--verify",
             '"$ID" --until "$TIME" \\': '"$ID" --until "$TIME" --no-retention \\',
+            '"$K" --until "$TIME" \\': f'"$K" --until "$TIME" {self.last_flags} \\',
             "NAME": "booking",
             "SINCE": "$TIME",
             " ID": " $ID",
@@ -255,20 +265,32 @@ def test_without_a_step_the_result_is_right_or_the_last_command_names_it(procedu
             assert operator.stored_streams() == operator.streams
 
 
-@pytest.mark.parametrize("addresses", ["{new},{old}", "{new} {old}", "{keyless}", ""])
-def test_a_restore_is_not_complete_while_an_old_node_runs_or_none_is_named(addresses, template, tmp_path):
+def test_the_checklist_knows_the_old_node_and_the_users_who_lack_a_new_key(template, tmp_path, monkeypatch):
+    def missing(arguments=""):
+        output = operator.run(f"{last_command('restore')} {arguments}")
+        found = re.findall(r"missing: ([\w-]+)", output)
+        assert output.endswith("failed") == bool(found), output
+        return found
+
     with ExitStack() as stack:
         operator = Operator("restore", template, tmp_path, stack)
+        operator.old.user("shop", "--read", "default")
+        operator._install = lambda: setattr(operator, "_is_installed", True)  # The new machine keeps its own key.
         for title, blocks in steps_of("restore")[:-1]:
             operator.do(title, blocks)
-        other = stack.enter_context(KeyedCluster(Operator._folder(tmp_path / "keyless"), nodes=1))
-        other.more = []
-        (other if "keyless" in addresses else operator.old).serve()
-        listed = addresses.format(new=operator.new.servers, old=operator.old.servers, keyless=other.servers)
 
-        output = operator.run(f"OLD='{listed}'\n{last_command('restore')}")
+        assert missing() == ["users"]
+        operator.new.admin("user", "renew", "shop", "--now", "--file", tmp_path / "shop.rewind")
+        assert missing() == missing('"$ID" "$TIME" "$OLD"') == []
+        assert missing(f'{"a" * 32} "$TIME"') == missing('"$ID" 2026-01-01T00:00Z') == ["restore"]
+        operator.old.serve()
+        assert missing() == missing(f'"$ID" "$TIME" {operator.new.servers}') == ["old-nodes"]
 
-        assert (re.findall(r"missing: ([\w-]+)", output), output.endswith("failed")) == (["old-nodes"], True)
+        operator.old.stop()
+        monkeypatch.setattr(ClusterOperator, "old_addresses", lambda *_: [])  # as after a restore by 0.14.0
+        asked = command("--servers", operator.new.servers, "--credentials", operator.new.key, "checklist", "restore")
+        (advised,) = re.findall(r"missing: old-nodes: .* rewind (checklist .*) HOST:PORT", asked.out)
+        assert "old-nodes: 127.0.0.1" in operator.new.admin(*advised.split(), operator.old.servers)
 
 
 def go_back(operator):
@@ -291,19 +313,25 @@ def exit_code_at_start(cluster):
     return until(node.exit_code)
 
 
-def switched(procedure, template, folder, stack):
+def switched(procedure, template, folder, stack, last_flags=""):
     """Return an operator who has started the new nodes, and no application."""
     operator = Operator(procedure, template, folder, stack)
     for title, blocks in takewhile(lambda step: step[0] != "Update the users' files", steps_of(procedure)):
         operator.do(title, blocks)
-    operator.new.admin("status", "--wait")
+        if last_flags and title == "Finish the restore":  # The step's output advises to repeat it with the flag.
+            operator.last_flags = last_flags
+            assert "Restored" in operator.run(block(*blocks))
+    if last_flags:
+        until(lambda: "has paused the retention" in operator.new.admin("status"))
+    else:
+        operator.new.admin("status", "--wait")
     return operator
 
 
 @pytest.mark.parametrize("procedure", ["switch", "split"])
 def test_a_replaced_cluster_stays_off_until_the_operator_goes_back(procedure, template, tmp_path):
     with ExitStack() as stack:
-        operator = switched(procedure, template, tmp_path, stack)
+        operator = switched(procedure, template, tmp_path, stack, "--no-retention")
         old, new = operator.old, operator.new
         if procedure == "switch":
             assert [exit_code_at_start(old) for _ in range(2)] == [8, 8]

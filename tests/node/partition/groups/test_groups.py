@@ -406,6 +406,19 @@ def test_a_group_s_lag_in_seconds_is_the_age_of_its_oldest_unsettled_event(clust
     assert ages == [3, 1, 0]
 
 
+def test_a_group_s_lag_in_seconds_grows_while_timestamps_are_ahead(cluster, partition, client, member):
+    member.claim()
+    member.settle((1, EVENTS))
+    state = cluster.await_leader(partition).state
+    state.clock.observe((state.wall_us + 86_400 * 10**6) << 12)
+    append_parts(client, partition, [(STREAM, [("Happened", "later")])])
+    cluster.turns(3100)
+
+    measure_group_ages(state)
+
+    assert state.metrics.group_lag_s["default/mailer"] in (2, 3)
+
+
 def test_a_group_s_lag_in_seconds_is_not_negative_if_the_clocks_go_back(cluster, partition, member, monkeypatch):
     member.claim()
     state = cluster.await_leader(partition).state

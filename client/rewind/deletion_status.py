@@ -8,9 +8,10 @@ from datetime import datetime
 class WaitingPartition:
     """A partition in which data that was deleted at `since` or later may still be in files.
 
-    `stage` is what it waits for: `compaction` of the log, `defrag` (the rewrite of a database file), disk space for
-    that rewrite (`no-space`), an operator because it has `failed` otherwise, the end of a replica `move`, or a node
-    that is `down`. `nodes` has the names of the nodes that this concerns. Both can be a few seconds old.
+    `stage` is what it waits for: a `backup` of the deleted events, `compaction` of the log, `defrag` (the rewrite of a
+    database file), disk space for that rewrite (`no-space`), an operator because it has `failed` otherwise, the end of
+    a replica `move`, or a node that is `down`. `nodes` has the names of the nodes that this concerns. Both can be a few
+    seconds old.
     """
 
     partition: int

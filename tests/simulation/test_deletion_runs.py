@@ -10,7 +10,7 @@ from histories.gone_before import NOT_GONE, Reduced, find_remains
 from histories.uncompacted import DELETED_DATA_KEPT, LIVE_DATA_LOST, LoggedEvent, UncompactedLogs
 from planted import erased_fields
 from planted.gone import PLANTS
-from planted.plant import Change, Plant, planted
+from planted.plant import Change, Plant, Returns, planted
 from simulator import findings
 from simulator.campaign import run_seed
 from simulator.deletions.plans import FIRST_SEED, KINDS
@@ -26,6 +26,7 @@ from rewind.core.base import expiry
 from rewind.core.receiving.cursors import VersionCursor
 from rewind_node.core.handlers.subscriptions import Subscriptions
 from rewind_node.core.retention import RetentionEnforcer
+from rewind_node.maintenance.backup_holds import BackupHolds
 from rewind_node.partition.appends.append_validation import AppendValidator
 from rewind_node.partition.appends.version_conflicts import Conflict
 from rewind_node.partition.applied.applying import EventIndex
@@ -330,6 +331,45 @@ def test_a_planted_bug_of_resuming_or_repeating_is_found(name: str) -> None:
 
     with planted(Plant(name, "", "", 0, (), (change,))):
         outcome = run(resuming_plan())
+
+    assert kind in {finding.kind for finding in outcome.findings}
+
+
+def mistaken_plan() -> Plan:
+    """Return a plan without faults that ends with a mistaken deletion, beside retention in both partitions."""
+    plan = made_plan()
+    shape = replace(plan.shape, partitions=2, duration_us=1_000_000)
+    return replace(plan, seed=MISTAKEN_SEED, shape=shape, operations=())
+
+
+MISTAKEN_SEED = 7
+HOLD_MUTATIONS = {
+    "no compaction waits": (findings.MISTAKE_LOSES_EVENTS, Returns(BackupHolds._recovery_point, 0)),
+    "only the deletion's partition waits": (
+        findings.MISTAKE_LOSES_EVENTS,
+        Change(
+            BackupHolds.release,
+            """
+            - hold.timestamp = self._newest_removal()
+            + hold.timestamp = self._newest_removal() if replica.index.deletions.last_removal else 0
+            """,
+        ),
+    ),
+}
+
+
+def test_the_moment_before_a_mistaken_deletion_is_restored() -> None:
+    outcome = run(mistaken_plan())
+
+    assert (outcome.findings, outcome.counts["cluster"]["mistaken deletions"]) == ((), 1)
+
+
+@pytest.mark.parametrize("name", HOLD_MUTATIONS)
+def test_a_planted_bug_of_waiting_for_a_backup_is_found(name: str) -> None:
+    kind, change = HOLD_MUTATIONS[name]
+
+    with planted(Plant(name, "", "", 0, (), (change,))):
+        outcome = run(mistaken_plan())
 
     assert kind in {finding.kind for finding in outcome.findings}
 

@@ -38,6 +38,8 @@ def deletions(options: Options, before: datetime | None, wait_s: float | None) -
     Every partition must have a leader. With all nodes up, a deletion is gone within `defrag-every`, plus a minute, one
     compaction and two defragmentations. STAGE says what a partition waits for:
 
+    backup: the next backup, so that a mistaken deletion loses nothing. Take one, or lower `defrag-every`.
+
     compaction: the nodes to compact their logs. If that lasts, look for a lagging, corrupt or outdated replica.
 
     defrag: the next defragmentation, which follows any repair.

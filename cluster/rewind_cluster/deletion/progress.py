@@ -19,6 +19,7 @@ class Stage(StrEnum):
     FAILED = "failed"  # A node cannot defragment for another reason, which its warning names.
     MOVE = "move"  # The partition's replicas are moving.
     COMPACTION = "compaction"
+    BACKUP = "backup"  # A compaction waits until a backup has the deleted events.
     DEFRAG = "defrag"
 
 
@@ -26,12 +27,14 @@ class WaitingReport(Struct, array_like=True, frozen=True):
     """A leader's report that data which was deleted at the timestamp `since` or later may remain on some nodes.
 
     `stage` is a `Stage`, and `nodes` has the names of the nodes that it concerns.
+    `has_erasure`: that data includes erased events or fields.
     """
 
     partition: Number
     since: Number
     stage: Text
     nodes: tuple[Text, ...]
+    has_erasure: bool = False
 
 
 class FilesReport(Struct, array_like=True, frozen=True):
@@ -43,6 +46,7 @@ class FilesReport(Struct, array_like=True, frozen=True):
     - `defragged`: the node's files have nothing that was deleted before the snapshot at this index.
     - `timestamp`: the snapshot at `defragged` has this timestamp or a later one.
     - `is_clean`: the node serves no replica, and its files have no remains of one either.
+    - `is_held`: the replica's next compaction waits for a backup.
     """
 
     partition: Number
@@ -52,6 +56,7 @@ class FilesReport(Struct, array_like=True, frozen=True):
     defragged: Number = 0
     timestamp: Number = 0
     is_clean: bool = False
+    is_held: bool = False
 
 
 class DeletionsReport(Struct, array_like=True, frozen=True):
@@ -60,9 +65,11 @@ class DeletionsReport(Struct, array_like=True, frozen=True):
     `files` covers only the partitions for which some leader has sent a `WaitingReport`.
     `lacks_room`: a compaction waits for disk space, or the node's last attempt to defragment has failed for lack of it.
     `has_failed`: it cannot defragment for another reason that needs an operator.
+    `removed_at`: the timestamp of the newest deletion or truncation of a stream in its replicas.
     """
 
     waiting: tuple[WaitingReport, ...] = ()
     files: tuple[FilesReport, ...] = ()
     lacks_room: bool = False
     has_failed: bool = False
+    removed_at: Number = 0

@@ -15,6 +15,10 @@ Other runs begin `defrag-every` apart, unless a partition is *overdue*: its dele
 and its leader waits for this node. A recent run does not prevent that. A replica may have come or gone since, and
 deletions that follow the snapshot of a `GONE` count as pending since that snapshot, however much later they came.
 
+A compaction may be *held* for a backup; see `backup_holds`. That must delay no erasure, also not in another partition,
+because `gone_before` is that of the slowest. So while an erasure is pending, a held pass makes a run due as if it had
+ended. When that run would begin, the holds end, and the run waits for their passes.
+
 A *slice* is one short step of the copy. The throttle decides when the next may run.
 """
 
@@ -45,7 +49,8 @@ if TYPE_CHECKING:
 NOTE_KEY = "defragged"
 DELAY_US = 30_000_000  # A run starts this long after it is due, so that it also covers the deletions that follow soon.
 RETRY_US = 600_000_000  # An abandoned run is repeated after this time. `defrag-every` caps both delays.
-DEFRAG_STAGES = Stage.DEFRAG, Stage.NO_SPACE, Stage.FAILED  # A leader that waits for a run reports one of these.
+# A leader that may be waiting for a run reports one of these.
+DEFRAG_STAGES = Stage.DEFRAG, Stage.NO_SPACE, Stage.FAILED, Stage.BACKUP
 
 
 class Note(msgspec.Struct, frozen=True, array_like=True):
@@ -70,6 +75,7 @@ class Defragmenter:
 
     def __init__(self, state: State, replica_deletion: ReplicaDeletion) -> None:
         self.lacks_room = False  # This says that the last attempt failed for lack of disk space.
+        self.awaits_held_passes = False  # The next run is for an erasure, and waits only for compactions.
         self._state = state
         self._replica_deletion = replica_deletion
         self._omitted: set[int] = set()  # The last attempt has left out these undeletable replicas.
@@ -110,7 +116,7 @@ class Defragmenter:
     def _note(self) -> Note:
         return self._stored if self._stored.cluster_id == self._state.cluster_id else Note()
 
-    def files_reports(self, partitions: Collection[int]) -> tuple[FilesReport, ...]:
+    def files_reports(self, partitions: Collection[int], held: Collection[int]) -> tuple[FilesReport, ...]:
         """Return, for each of these data partitions, how much of its deleted data may remain in this node's files."""
         state, note = self._state, self._note
         has_rows = self._partitions_with_rows() if any(each not in state.replicas for each in partitions) else set()
@@ -124,9 +130,8 @@ class Defragmenter:
             # The note does not apply to another replica, or to a log that is less compacted than it was then.
             if replica_id != replica.raft.replica or defragged > replica.compacted:
                 defragged = timestamp = 0
-            reports.append(
-                FilesReport(partition, placement, replica.raft.replica, replica.compacted, defragged, timestamp)
-            )
+            known = placement, replica.raft.replica, replica.compacted, defragged, timestamp
+            reports.append(FilesReport(partition, *known, is_held=partition in held))
         return tuple(reports)
 
     def _is_clean(self, partition: int, has_rows: Collection[int]) -> bool:
@@ -178,6 +183,7 @@ class Defragmenter:
     def poll(self, files: Collection[FilesReport], waiting: Collection[WaitingReport], *, is_compacting: bool) -> None:
         """Start a run if one is due. `files` are this node's reports for the partitions in `waiting`."""
         state, every_us, undeletable = self._state, self._every_us, self._replica_deletion.undeletable
+        self.awaits_held_passes = False
         if self._run is not None:
             return
         if every_us is None or not (undeletable or self._should_run(files, waiting, every_us)):
@@ -189,7 +195,12 @@ class Defragmenter:
             self._failed_us = None
         is_early = not undeletable and state.now_us < self._due_us + min(DELAY_US, every_us)
         is_retry_early = self._failed_us is not None and state.now_us < self._failed_us + min(RETRY_US, every_us)
-        if not (is_early or is_retry_early or state.repairs or (is_compacting and self._awaits_compaction())):
+        if is_early or is_retry_early or state.repairs:
+            return
+        has_erasure = any(row.has_erasure for row in waiting)
+        if (is_compacting or (has_erasure and any(each.is_held for each in files))) and self._awaits_compaction():
+            self.awaits_held_passes = has_erasure
+        else:
             self._start()
 
     def _should_run(self, files: Collection[FilesReport], waiting: Collection[WaitingReport], every_us: int) -> bool:
@@ -198,14 +209,15 @@ class Defragmenter:
             return True
         # A last run in the future means a wrong clock, and delays nothing.
         if not 0 <= state.wall_us - self._note.began_wall_us < every_us:
-            return self._would_help(files)
+            return self._would_help(files, waiting)
         blocked = (row for row in waiting if row.stage in DEFRAG_STAGES and state.me.name in row.nodes)
         overdue = {row.partition for row in blocked if state.wall_us - microseconds(row.since) >= every_us}
-        return self._would_help([each for each in files if each.partition in overdue])
+        return self._would_help([each for each in files if each.partition in overdue], waiting)
 
-    def _would_help(self, files: Collection[FilesReport]) -> bool:
+    def _would_help(self, files: Collection[FilesReport], waiting: Collection[WaitingReport]) -> bool:
         """Return whether a log was compacted, or a replica completely deleted, since the last run."""
-        if any(each.compacted > each.defragged for each in files):
+        has_erasure = any(row.has_erasure for row in waiting)
+        if any(each.compacted > each.defragged or (each.is_held and has_erasure) for each in files):
             return True
         remains = {each.partition for each in files if not each.replica and not each.is_clean}
         return bool(remains and remains.difference(self._partitions_with_rows()))

@@ -74,14 +74,18 @@ class DeletionProgress:
         """Update `state.deletions`, and act on the reports. Call it once before each periodic report."""
         state = self._state
         waiting = all_waiting(state)
-        files = self._defragmenter.files_reports([row.partition for row in waiting]) if waiting else ()
-        self._defragmenter.poll(files, waiting, is_compacting=self._compactor.is_active)
+        holds = self._compactor.holds
+        files = (
+            self._defragmenter.files_reports([row.partition for row in waiting], holds.partitions) if waiting else ()
+        )
+        self._defragmenter.poll(files, waiting, is_compacting=self._compactor.is_active or holds.awaits_reports)
+        holds.are_suspended = self._defragmenter.awaits_held_passes
         state.is_defragmenting = self._defragmenter.is_active
         # A map that is replayed after a restart may name an older placement than this node has acted on.
         files = files if files and is_map_current(state) else ()
         # The report is set twice, because `_lead` must see this node's new `files` before it can say what waits.
         lacks_room = self._compactor.lacks_room or self._defragmenter.lacks_room
-        state.deletions = DeletionsReport((), files, lacks_room, bool(self._defragmenter.failure))
+        state.deletions = DeletionsReport((), files, lacks_room, bool(self._defragmenter.failure), holds.removed_at())
         reports = _reports(state)
         by_partition: defaultdict[int, dict[str, FilesReport]] = defaultdict(dict)
         for node, report in reports.items():
@@ -106,7 +110,10 @@ class DeletionProgress:
             self._log_gone(replica, files)
         stage = next((stage for stage in Stage if stage in obstacles), Stage.DEFRAG)
         names = sorted(map(state.name_of, set(obstacles.get(stage, ()))))
-        return WaitingReport(replica.partition, since, stage.value, tuple(names))
+        has_erasure = replica.index.deletions.last_erasure > replica.index.snapshots.pending.gone_snapshot(
+            state.cluster_id
+        )
+        return WaitingReport(replica.partition, since, stage.value, tuple(names), has_erasure)
 
     def _obstacles(
         self, replica: DataPartition, files: Files, reports: Mapping[str, DeletionsReport]
@@ -127,6 +134,8 @@ class DeletionProgress:
                 obstacles[Stage.DOWN].append(node)
             elif row is None and not wanted:  # It is awaited, but not named: only its report is missing, as in a join.
                 obstacles.setdefault(Stage.COMPACTION, [])
+            elif row is not None and row.is_held and row.compacted <= gone_snapshot:
+                obstacles[Stage.BACKUP].append(node)
             elif row is None or (wanted and (row.replica != wanted or row.compacted <= gone_snapshot)):
                 obstacles[Stage.NO_SPACE if reports[node].lacks_room else Stage.COMPACTION].append(node)
             elif row.placement != placement.index or row.replica != wanted:

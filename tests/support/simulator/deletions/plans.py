@@ -142,6 +142,16 @@ def waits_until_gone(seed: int, shape: Shape) -> bool:
     return shape.profile == PROFILE and seed % 4 == 0
 
 
+def defrag_every_us(seed: int) -> int:
+    """Return the setting. Compactions wait for a backup for half of that time, which in some runs outlasts a fault."""
+    return 5_000_000 if seed >= FIRST_SEED and seed % 3 == 0 else 1_000_000
+
+
+def ends_with_mistake(seed: int, shape: Shape) -> bool:
+    """Return whether a run ends with a deletion between two backups; see `mistakes`."""
+    return shape.profile == PROFILE and not shape.tags and seed % 4 == 3
+
+
 def _draw_faults(random: Random, shape: Shape) -> list[Fault]:
     """Return a few ordinary faults, flipped bits, and a reason for a replica to be copied."""
     hosts = shape.nodes + shape.late_nodes

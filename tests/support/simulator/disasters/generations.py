@@ -18,6 +18,7 @@ from rewind_cluster.raft.elections import Role
 from simulator.clocks import EPOCH_US
 from simulator.deletions import plans as deletions
 from simulator.deletions.chain_checks import check_chains, check_standby
+from simulator.deletions.mistakes import check_mistake
 from simulator.disasters import backup_checks
 from simulator.disasters.backups import Backups
 from simulator.disasters.fork_checks import ForkChecks
@@ -208,6 +209,8 @@ class Generation:
     def _check(self, history: History) -> Iterator[Finding]:
         world, backups, origin = self.world, self._backups, self._origin
         is_rolled_back = self._cause == UNNOTICED_ROLLBACK
+        if deletions.ends_with_mistake(world.seed, world.shape) and not self.remains:
+            yield from check_mistake(backups)
         if deletions.waits_until_gone(world.seed, world.shape):
             backups.programs[0].start({"full": True, "keep_ms": None, "full_every_ms": 1_000_000})
         yield from backup_checks.check_last_run(backups, is_rolled_back=is_rolled_back)

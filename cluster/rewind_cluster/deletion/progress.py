@@ -65,7 +65,7 @@ class DeletionsReport(Struct, array_like=True, frozen=True):
     `files` covers only the partitions for which some leader has sent a `WaitingReport`.
     `lacks_room`: a compaction waits for disk space, or the node's last attempt to defragment has failed for lack of it.
     `has_failed`: it cannot defragment for another reason that needs an operator.
-    `removed_at`: the timestamp of the newest deletion or truncation of a stream in its replicas.
+    `removed_at`: the timestamp of the newest deletion or truncation that its replicas have applied.
     """
 
     waiting: tuple[WaitingReport, ...] = ()

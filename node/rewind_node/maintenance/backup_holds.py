@@ -14,29 +14,31 @@ A hold gives way to all that must not wait. The pass then begins under the newes
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from rewind_cluster.clock import last_timestamp, microseconds
+from rewind_cluster.clock import microseconds
 from rewind_cluster.settings import Settings
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.deletion.compaction import Compaction
 from rewind_node.state import State
+from rewind_node.state.in_sync import FRESH_US
 
 REPORTS_US = 2_500_000  # Nodes report each second, so this allows for one lost report.
 LIMIT_SHARE_MAX = 0.8  # A context with this share of its size limit must get the room that its deletions free.
-# New entries would have reused the pages of held events, and the file grows instead. They may take this share of the
-# free space, so that a node keeps its room for a defragmentation, and for catching up when the hold ends.
-FREE_SHARE_MAX = 1 / 8
+# New entries would have reused the pages of held events, and the file grows instead, for up to two holds in a row. In
+# one, they may take this share of the free space, and this share of the room that a defragmentation would leave.
+FREE_SHARE_MAX = 1 / 16
+ROOM_SHARE_MAX = 1 / 4
 
 
 @dataclass(slots=True)
 class _Hold:
-    """A pass, when it became due, and the bytes that all replicas had logged by then.
+    """A pass, when it became due, and the sum of all replicas' `logged_bytes` at which it must begin.
 
     `timestamp` is the recovery point that it waits for, which is None until the reports have arrived.
     """
 
     compaction: Compaction
     due_us: int
-    logged_bytes: int
+    logged_bytes_max: float
     timestamp: int | None = None
 
 
@@ -69,6 +71,8 @@ class BackupHolds:
         return self._removed_at
 
     def _read_removal(self, replica: DataPartition) -> None:
+        contexts = replica.index.snapshots.pending.contexts  # This node's partition 0 may not know of those yet.
+        self._removed_at = max([self._removed_at, *(deleted_at for _, deleted_at in contexts)])
         index = replica.index.deletions.last_removal
         if index > max(replica.compacted, self._read_removals.get(replica.partition, 0)):
             _, timestamp = replica.store.entry_position_and_timestamp(replica.partition, index)
@@ -79,14 +83,13 @@ class BackupHolds:
         earlier, self._holds = self._holds, {}
         if not (saved := self._recovery_point() if due else 0):
             return [(replica, self._new_pass(replica)) for replica in due]
-        state, repaired, released = self._state, self._repaired_partitions(), []
+        state, pressed, released = self._state, self._pressed_partitions(), []
         logged_bytes = sum(replica.logged_bytes for replica in state.replicas.values())
         for replica in due:
-            hold = earlier.get(replica) or _Hold(self._new_pass(replica), state.now_us, logged_bytes)
+            hold = earlier.get(replica) or _Hold(self._new_pass(replica), state.now_us, logged_bytes + self._room())
             if hold.timestamp is None and state.now_us >= hold.due_us + REPORTS_US:
                 hold.timestamp = self._newest_removal()
-            has_room = logged_bytes - hold.logged_bytes < FREE_SHARE_MAX * state.store.space.free_bytes
-            if not has_room or state.is_any_disk_low(replica) or replica.partition in repaired:
+            if logged_bytes >= hold.logged_bytes_max or replica.partition in pressed:
                 released.append((replica, self._new_pass(replica)))
             elif hold.timestamp is not None and hold.timestamp <= saved:
                 released.append((replica, hold.compaction))
@@ -97,9 +100,13 @@ class BackupHolds:
     def _newest_removal(self) -> int:
         state = self._state
         reported = (report.deletions.removed_at for report in state.peers.reports.values())
-        newest = max(state.deletions.removed_at, *reported, *state.cluster_map.deleted_at.values(), 0)
-        # A recovery point is capped at the wall clock, so it would not reach the timestamps of a clock that was ahead.
-        return min(newest, last_timestamp(state.wall_us))
+        return max(state.deletions.removed_at, *reported, *state.cluster_map.deleted_at.values(), 0)
+
+    def _room(self) -> float:
+        """Return how many bytes may be logged during a hold."""
+        store = self._state.store
+        room, share = store.engine.defragmentation_room(), FREE_SHARE_MAX * store.space.free_bytes
+        return min(share, ROOM_SHARE_MAX * room) if room > 0 else share
 
     def _recovery_point(self) -> int:
         """Return the timestamp of the last backup, or 0 if nothing may wait for the next."""
@@ -108,13 +115,18 @@ class BackupHolds:
         age_us_max = settings.backup_max_age_us or Settings().backup_max_age_us
         if settings.defrag_every_us:  # A removal may wait for two backups, and must be compacted within this time.
             age_us_max = min(age_us_max, settings.defrag_every_us // 2)
-        if self.are_suspended or state.wall_us - microseconds(saved) >= age_us_max:
+        if self.are_suspended or state.store.space.is_low or state.wall_us - microseconds(saved) >= age_us_max:
             return 0
         limits = cluster_map.limited_contexts.items()
         is_full = any(0 < LIMIT_SHARE_MAX * each.max_bytes < state.stored_bytes.of(number) for number, each in limits)
-        return 0 if is_full else saved
+        # After a clock was ahead, only the reported timestamp can be compared with those of entries.
+        return 0 if is_full else max(saved, state.last_backup.reported)
 
-    def _repaired_partitions(self) -> set[int]:
-        """Return the partitions with a replica under repair, which takes no entries that are less compacted."""
-        rows = (row for report in self._state.peers.reports.values() for row in report.status.replicas)
-        return {row.partition for row in rows if row.role == "quarantined"}
+    def _pressed_partitions(self) -> set[int]:
+        """Return the partitions with a replica on a disk that is short of space, or with one under repair.
+
+        A repair takes no entries that are less compacted than its own.
+        """
+        reports = self._state.peers.current_reports(self._state.now_us, FRESH_US).values()
+        rows = ((row, report.status.space) for report in reports for row in report.status.replicas)
+        return {row.partition for row, low_space in rows if low_space or row.role == "quarantined"}

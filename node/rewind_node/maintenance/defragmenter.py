@@ -197,9 +197,11 @@ class Defragmenter:
         is_retry_early = self._failed_us is not None and state.now_us < self._failed_us + min(RETRY_US, every_us)
         if is_early or is_retry_early or state.repairs:
             return
-        has_erasure = any(row.has_erasure for row in waiting)
-        if (is_compacting or (has_erasure and any(each.is_held for each in files))) and self._awaits_compaction():
-            self.awaits_held_passes = has_erasure
+        # A run that is bound to fail must not end the holds at each attempt.
+        may_succeed = not self._failures and state.store.engine.defragmentation_room() >= 0
+        ends_holds = may_succeed and any(row.has_erasure for row in waiting)
+        if (is_compacting or (ends_holds and any(each.is_held for each in files))) and self._awaits_compaction():
+            self.awaits_held_passes = ends_holds
         else:
             self._start()
 

@@ -1,5 +1,7 @@
 """After a deletion, compactions wait until a backup has it; and all that they do not make wait."""
 
+from unittest.mock import Mock
+
 import pytest
 from histories.remembering_engine import RememberingEngine
 from node_cores.reverts import delete_and_compact, write
@@ -19,6 +21,7 @@ from rewind_node.maintenance.deletion_progress import all_waiting
 from rewind_node.partition import data_leader, data_partition
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.disk_reserve import DiskSpace
+from rewind_node.storage.base.errors import NoRoomError
 
 HELD_MS = 4500  # A compaction that is not held has ended by then.
 MONTH_US = 30 * 86_400_000_000  # The clocks begin at 0, which would count as the time of a defragmentation.
@@ -37,8 +40,9 @@ class Site:
 
     def back_up(self):
         self.cluster.turns(5)
+        timestamp = max(host.state.clock.read(host.state.wall_us) for host in self.hosts)
         for host in self.hosts:
-            host.state.last_backup.record(host.state.clock.read(host.state.wall_us), host.state.wall_us)
+            host.state.last_backup.record(timestamp, host.state.wall_us)
 
     def delete(self, partition=1):
         write(self.cluster, "Placed", self.streams[partition])
@@ -119,10 +123,16 @@ def test_the_wait_outlasts_a_restart_of_all_nodes(held):
     held.assert_held()
 
 
-def test_a_backup_ends_the_wait_after_a_clock_was_ahead(site):
+def test_only_a_backup_that_has_the_deletion_ends_the_wait_after_a_clock_was_ahead(site):
     for host in site.hosts:
         host.state.clock.observe(host.state.wall_us + 3_600_000_000 << COUNTER_BITS)
+    site.cluster.turns(50)
+    before = max(host.state.clock.read(host.state.wall_us) for host in site.hosts)
+    site.cluster.turns(1500)
     site.delete()
+    site.assert_held()
+    for host in site.hosts:  # A run that began before the deletion ends only now.
+        host.state.last_backup.record(before, host.state.wall_us)
     site.assert_held()
 
     site.back_up()
@@ -186,15 +196,56 @@ def test_nothing_waits_while_one_disk_is_short(held):
     held.until_compacted()
 
 
-def test_nothing_waits_once_new_entries_have_taken_their_share_of_the_free_space(held, monkeypatch):
-    monkeypatch.setattr(backup_holds, "FREE_SHARE_MAX", 4000 / held.hosts[0].state.store.space.free_bytes)
-    write(held.cluster, "Placed", held.streams[2])
-    held.assert_held()
+@pytest.mark.parametrize("share_of", ["the free space", "the room for a defragmentation"])
+def test_nothing_waits_once_new_entries_have_taken_their_share(site, monkeypatch, share_of):
+    if share_of == "the free space":
+        monkeypatch.setattr(backup_holds, "FREE_SHARE_MAX", 4000 / site.hosts[0].state.store.space.free_bytes)
+    else:
+        monkeypatch.setattr(RememberingEngine, "defragmentation_room", lambda _: 16_000)
+    site.delete()
+    site.assert_held()
 
     for _ in range(30):
-        write(held.cluster, "Placed", held.streams[2])
+        write(site.cluster, "Placed", site.streams[2])
 
-    held.until_compacted()
+    site.until_compacted()
+
+
+def test_an_erasure_ends_no_wait_if_there_is_no_room_to_defragment(held, monkeypatch):
+    monkeypatch.setattr(RememberingEngine, "defragmentation_room", lambda _: -1)
+    monkeypatch.setattr(RememberingEngine, "defragment", Mock(side_effect=NoRoomError("no room")))
+
+    held.erase(2)
+    held.cluster.until(lambda: all(host.state.deletions.lacks_room for host in held.hosts))
+
+    held.assert_held()
+
+
+def test_an_erasure_in_a_stream_that_was_then_deleted_waits_for_no_backup_after_a_restart(site):
+    site.erase(1)
+    site.delete(1)
+    site.cluster.turns(1500)
+    for host in site.hosts:
+        host.engine.commit()
+        host.crash()
+    site.cluster.start()
+
+    site.ms_until_gone()
+
+    assert [host.state.defragmentations for host in site.hosts] == [1, 1, 1]
+
+
+def test_the_last_report_of_a_dead_node_with_a_short_disk_ends_no_wait(site):
+    dead, *others = site.hosts
+    dead.core.set_disk_space(DiskSpace(4 << 30, 1 << 30))
+    site.cluster.turns(1500)
+    dead.crash()
+    site.hosts = others
+    site.cluster.turns(3000)
+
+    site.delete()
+
+    site.assert_held()
 
 
 def test_a_damaged_replica_that_has_compacted_alone_is_repaired(held):

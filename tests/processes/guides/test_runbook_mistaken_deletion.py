@@ -91,6 +91,7 @@ def test_both_streams_go_on_with_their_balances_and_nothing_is_charged_twice_or_
             accounts_of(trial).forget("customer:7")
             for stream in ("deleted", "truncated") * 2:  # The step may be repeated.
                 close(store, trial, stream)
+        accounts.forget("customer:7")
 
         states = [accounts_of(store).execute(each, lambda _: [Paid(1000)]).state for each in ("deleted", "truncated")]
         settle(charging)

@@ -34,6 +34,13 @@ class Plan(NamedTuple):
     control_files: list[FileName]  # those with needed blocks of partition 0
 
 
+class BackedUpDeletion(NamedTuple):
+    """A deletion, and whether a node had compacted its log beyond it before the backup copied that."""
+
+    deletion: Deletion
+    was_compacted: bool
+
+
 class Source:
     """The file `point` of a chain of backups, and its ancestors. With an `executor`, its threads read ahead."""
 
@@ -97,28 +104,31 @@ class Source:
                 if weight:
                     yield from ((entries, weight) for _, entries in file.read_blocks([block]))
 
-    def deletions(self, after: int) -> Iterator[tuple[Entry, Deletion]]:
+    def deletions(self, after: int) -> Iterator[tuple[Entry, BackedUpDeletion]]:
         """Yield the deletions and erasures in streams that are stamped after a timestamp, each with its entry."""
-        for entry, payload in self._later_records(after, RecordKind.DELETION, lambda block: block.deletions > 0):
-            yield entry, unpack_deletion(payload)
+        for end, entry, payload in self._later_records(after, RecordKind.DELETION, lambda block: block.deletions > 0):
+            yield entry, BackedUpDeletion(unpack_deletion(payload), was_compacted=end.horizon > entry.index)
 
     def appends(self, after: int) -> Iterator[tuple[Entry, RecordBatch]]:
         """Yield the appends that are stamped after a timestamp, each with its entry. This reads the whole later log."""
-        for entry, payload in self._later_records(after, RecordKind.RUN, lambda block: block.partition != CONTROL):
+        for _, entry, payload in self._later_records(after, RecordKind.RUN, lambda block: block.partition != CONTROL):
             yield entry, unpack_run(payload)
 
     def _later_records(
         self, after: int, kind: RecordKind, may_have_any: Callable[[Block], bool]
-    ) -> Iterator[tuple[Entry, Sequence[Any]]]:
-        """Yield the payloads of one kind in the entries with events after a timestamp, newest file first."""
+    ) -> Iterator[tuple[LogEnd, Entry, Sequence[Any]]]:
+        """Yield the payloads of one kind in the entries with events after a timestamp, newest file first.
+
+        Each comes with the end of its log in its file.
+        """
         for file in self._files_backwards():
             if isinstance(file, DamagedFileError):
                 raise file
             if all(end.timestamp <= after for end in file.table.ends):
                 break
-            for _, entries in file.read_blocks(filter(may_have_any, file.table.blocks)):
+            for block, entries in file.read_blocks(filter(may_have_any, file.table.blocks)):
                 yield from (
-                    (entry, record.payload)
+                    (file.table.ends[block.partition], entry, record.payload)
                     for entry in entries
                     if entry.timestamp > after and entry.event_count
                     for record in iterate_body(entry.body)

@@ -5,6 +5,7 @@ import { isTransient, NoAnswer } from "./problems.js";
 import { type Filter, filterQuery } from "./reading.js";
 import { onAbort } from "./signals.js";
 import { checkDuration, pause } from "./time.js";
+import { coverAll, isForWholeStream } from "./tombstones.js";
 
 /** Throw it from a handler to park the event at once. An operator can list it with this reason, and replay it. */
 export class Park extends Error {
@@ -192,6 +193,11 @@ export class Consumer {
     try {
       // A handler that ignores its signal must not keep its slot for ever.
       const aborted = new Promise((resolve) => signal.addEventListener("abort", resolve));
+      if (isForWholeStream(event)) {
+        // After a replay, a crash or a reset, the stream's later events may have been handled already.
+        const call = { path: "version", query: { stream: event.stream }, timeout: handlerTimeout, signal };
+        coverAll(event, (await this.gateways.call<{ version: number }>(call)).version);
+      }
       await Promise.race([this.handler(event, { attempt, signal }), aborted]);
     } catch (cause) {
       if (cause instanceof Park) {

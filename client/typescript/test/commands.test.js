@@ -199,3 +199,11 @@ test("an iterator that a lost race has used up is refused, but a decision may sh
   assert.equal(await racing(adding([1, 2])), 10);
   assert.equal(await racing((state) => (state ? [] : [event()])), 7);
 });
+
+test("a name whose deletion has found nothing is still new", async () => {
+  const stream = unique();
+  await store.append(stream, [{ type: "$deleted", data: {} }], { expected: 0 });
+
+  assert.equal((await store.handle(stream, { ...add, expected: 0 })).version, 2);
+  await rejects(store.handle(stream, { ...add, expected: 0 }), WrongExpectedVersion);
+});

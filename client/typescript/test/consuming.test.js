@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { test } from "node:test";
-import { InvalidArgument, Park } from "rewind-eventstore";
+import { covers, InvalidArgument, Park } from "rewind-eventstore";
 import { connect, deferred, event, gateways, onFetch, proxy, rejects, seeded, store, unique } from "./support.js";
 
 /** Fills streams, and returns a function that consumes them through a proxy, which records the answers. */
@@ -275,4 +275,24 @@ test("without an extension, a handler goes on only while the gateway accepts its
   await onFetch().consume("g", handler, { after: "start", lease: 3000, concurrency: 3, signal: stop.signal });
 
   assert.deepEqual([aborted, acked], [["lost", "short"], ["kept"]]);
+});
+
+test("a whole stream's tombstone covers expired versions too, and in a group none of a later event", async () => {
+  const [stream, stop] = [unique(), new AbortController()];
+  await store.append(stream, [event()], { expected: 0 });
+  await store.deleteStream(stream, { expected: "any", force: true });
+  await store.append(stream, [event()], { expected: 2 });
+  const coveredBy = (tombstone) => [1, 3, 4].filter((version) => covers(tombstone, version));
+  const found = [];
+
+  for (const bytes of [false, true]) {
+    for await (const { events } of store.subscribe({ prefix: stream, bytes })) {
+      if (events.length && found.push(coveredBy(events[0]))) break;
+    }
+  }
+  const handler = (each) => (each.is_tombstone ? found.push(coveredBy(each)) : stop.abort());
+  await store.consume(randomUUID(), handler, { after: "start", prefix: stream, signal: stop.signal });
+  for await (const each of store.read(stream, { after: "start" })) if (each.is_tombstone) found.push(coveredBy(each));
+
+  assert.deepEqual(found, [[1, 3, 4], [1, 3, 4], [1, 4], [1]]);
 });

@@ -69,8 +69,10 @@ class Coder[E]:
         return self.names[cls]
 
     def names_read_as(self, cls: type) -> set[str]:
-        """Return the stored name of a class, and the others that a conversion or a repair may read as that class."""
-        return {self.name_of(cls), *(name for name, each in self._entries.items() if each.may_give(frozenset({cls})))}
+        """Return the stored names of a class and its subclasses, and those that a function may read as one of them."""
+        classes = frozenset(each for each in self.names if cls in each.__mro__)
+        converted = (name for name, each in self._entries.items() if each.may_give(classes))
+        return {*map(self.name_of, classes or [cls]), *converted}
 
     def encode_and_read(
         self, value: E, event_id: UUID | None, metadata: Metadata, stream: str = "", version: int = 0

@@ -3,9 +3,12 @@
 A timer's source is the first event that lists it. An event that is written to outlast that one repeats the source in
 its metadata: under `$sources` the identities, and under `$metadata` what the timers' events inherit.
 `$once` lists the inherited keys that the timers do not pass on to further timers.
+
+If the sources are too large for one event, an append has several lists. Each adds some timers, with their `$metadata`,
+and repeats the identities of those before. So a list with fewer entries in `$metadata` needs its predecessor.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
@@ -13,9 +16,10 @@ from uuid import UUID
 
 import msgspec
 
+from rewind.app.base.interrupts import succeeds
 from rewind.app.base.logs import log
 from rewind.errors import InvalidArgument, TooLarge
-from rewind.events import Event
+from rewind.events import TIMERS_TYPE, Event, NewEvent
 from rewind_cluster.names import is_printable, shown
 from rewind_cluster.util.formatting import EPOCH, MICROSECOND
 
@@ -27,6 +31,7 @@ DELAY_MAX = timedelta(days=365_250)  # It keeps a timer within the years 1 to 99
 SOURCES_KEY = "$sources"
 METADATA_KEY = "$metadata"
 ONCE_KEY = "$once"
+_TRACE = {"": " " * 640}  # as large as the trace that a client may add to an event's metadata
 
 _decode = msgspec.json.Decoder(dict[str, datetime]).decode
 
@@ -127,12 +132,38 @@ def sources_in(
     }
 
 
-def repeated_sources(sources: Mapping[str, TimerSource]) -> dict[str, Any]:
-    """Return the metadata by which a `$timers` event outlasts the earlier ones that have set these timers."""
-    return {
-        SOURCES_KEY: {name: each.identity for name, each in sources.items()},
-        METADATA_KEY: {name: each.metadata for name, each in sources.items()},
-    }
+def repeated_sources(
+    timers: Mapping[str, datetime],
+    sources: Mapping[str, TimerSource],
+    own: Mapping[str, Any],
+    check: Callable[[list[NewEvent]], object],
+) -> tuple[list[NewEvent], dict[str, Any]]:
+    """Return the lists to write first, and the metadata by which a `$timers` event outlasts all earlier ones.
+
+    `own` is that event's other metadata. `check` raises for an event that is too large.
+    """
+    lists: list[NewEvent] = []
+    identities: dict[str, str] = {}
+    metadata: dict[str, Any] = {}
+    for name, source in sources.items():
+        more = {
+            SOURCES_KEY: identities | {name: source.identity},
+            METADATA_KEY: metadata | {name: source.metadata},
+        }
+        if metadata and not succeeds(check, [NewEvent(TIMERS_TYPE, b"", metadata={**own, **more, **_TRACE})]):
+            data = encode_timers({each: timers[each] for each in identities})
+            lists.append(NewEvent(TIMERS_TYPE, data, metadata={SOURCES_KEY: identities, METADATA_KEY: metadata}))
+            metadata = {}
+        identities, metadata = more[SOURCES_KEY], metadata | {name: source.metadata}
+    return lists, {SOURCES_KEY: identities, METADATA_KEY: metadata}
+
+
+def needs_no_earlier_list(event: Event) -> bool:
+    """Return whether a `$timers` event has all that is known about its timers."""
+    stored = event.metadata
+    if SOURCES_KEY not in stored:
+        return not timers_in(event)
+    return METADATA_KEY not in stored or len(_dict_or(stored[METADATA_KEY], {})) >= len(_dict_or(stored[SOURCES_KEY], {}))
 
 
 def _dict_or(value: object, default: dict[str, Any]) -> dict[str, Any]:

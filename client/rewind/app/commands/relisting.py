@@ -25,9 +25,10 @@ async def list_timers_again(
         loader.check_complete(stream, entry := await loader.load(stream, entry))
         if not entry.timers or not is_needed(entry):
             return
-        event = NewEvent(TIMERS_TYPE, encode_timers(entry.timers), metadata=repeated_sources(entry.timer_sources))
+        events, repeated = repeated_sources(entry.timers, entry.timer_sources, {}, runtime.size_of)
+        events.append(NewEvent(TIMERS_TYPE, encode_timers(entry.timers), metadata=repeated))
         try:
-            await runtime.append(stream, [event], entry.version, deadline.read_s(may_overrun=True))
+            await runtime.append(stream, events, entry.version, deadline.read_s(may_overrun=True))
         except CONFLICTS:
             deadline.lost_races += 1
             await runtime.sleep(deadline.backoff_s())

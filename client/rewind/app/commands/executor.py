@@ -25,7 +25,7 @@ from rewind.app.commands.shared_appends import Share
 from rewind.app.commands.speculation import SpeculativeCommand, no_pauses
 from rewind.app.commands.stream_commands import Command, Result
 from rewind.arguments import check_stream
-from rewind.errors import InvalidArgument
+from rewind.errors import InvalidArgument, StorageFull, Unavailable
 from rewind.events import NO_STREAM
 
 LOAD_WAIT_S = 0.5  # An append that takes this long is stuck, so `load` no longer waits for its cache entry.
@@ -94,19 +94,34 @@ class Executor[S, E]:
     async def execute(self, request: Request) -> list[Outcome[S, E]]:
         """Execute a command, and return an outcome for each stream."""
         runtime, busy_streams = self.runtime, self.busy_streams
-        while True:
-            async with self.borrow(runtime, request) as borrowed:
-                pause_s = busy_streams.pause_s(*request.keys) if request.cause else 0
-                result = None if pause_s else await self.take_turn(runtime, request, borrowed)
-                if isinstance(result, Share) and not any(lock.waiters for lock in borrowed.locks.values()):
-                    await borrowed.end_shared_appends(runtime)
-                if request.cause and not pause_s:
-                    busy_streams.was_written(*request.keys)
-            if pause_s:
-                await runtime.sleep(pause_s)
-            outcomes = await result.outcomes(runtime, request.deadline) if isinstance(result, Share) else result
-            if outcomes is not None:
-                return outcomes
+        try:
+            while True:
+                async with self.borrow(runtime, request) as borrowed:
+                    pause_s = busy_streams.pause_s(*request.keys) if request.cause else 0
+                    result = None if pause_s else await self.take_turn(runtime, request, borrowed)
+                    if isinstance(result, Share) and not any(lock.waiters for lock in borrowed.locks.values()):
+                        await borrowed.end_shared_appends(runtime)
+                    if request.cause and not pause_s:
+                        busy_streams.was_written(*request.keys)
+                if pause_s:
+                    await runtime.sleep(pause_s)
+                outcomes = await result.outcomes(runtime, request.deadline) if isinstance(result, Share) else result
+                if outcomes is not None:
+                    return outcomes
+        except Unavailable as error:
+            if full := self.full_disk(request):
+                raise full from error
+            raise
+
+    def full_disk(self, request: Request) -> StorageFull | None:
+        """Return the error for a command whose time is over, if it has waited for appends that a full disk refuses."""
+        stream, deadline = next(iter(request.keys)), request.deadline
+        if deadline.has_passed and (text := self.runtime.full_disk(stream, deadline.timeout_s)):
+            return StorageFull(
+                f"the command on {stream!r} did not finish in {deadline.timeout_s:g} s: {text}; nothing was written: "
+                "free disk space on the nodes"
+            )
+        return None
 
     def borrow(self, runtime: Runtime, request: Request) -> AbstractAsyncContextManager[Borrowed[S]]:
         """Wait for a command's streams until its deadline."""

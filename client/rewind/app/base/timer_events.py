@@ -163,7 +163,8 @@ def needs_no_earlier_list(event: Event) -> bool:
     stored = event.metadata
     if SOURCES_KEY not in stored:
         return not timers_in(event)
-    return METADATA_KEY not in stored or len(_dict_or(stored[METADATA_KEY], {})) >= len(_dict_or(stored[SOURCES_KEY], {}))
+    identities = _dict_or(stored[SOURCES_KEY], {})
+    return identities.keys() <= _dict_or(stored.get(METADATA_KEY), identities).keys()
 
 
 def _dict_or(value: object, default: dict[str, Any]) -> dict[str, Any]:

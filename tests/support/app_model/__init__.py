@@ -8,7 +8,8 @@
 | `classes`, `codecs`             | the application's drawn classes, and its conversions             |
 | `processes`, `application`      | its stores, commands and workers                                 |
 | `requests`                      | one command: sending it, and judging its answer                  |
-| `command_steps`, `other_steps`  | the steps                                                        |
+| `command_steps`                 | the steps that execute commands                                  |
+| `deletion_steps`, `other_steps` | those that remove data, and the rest                             |
 | `checks`                        | the invariants of the store and of the workers                   |
 | `run`, `search`                 | running a plan; finding and shrinking its failure                |
 | `planted`                       | bugs that the test must find                                     |

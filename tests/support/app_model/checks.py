@@ -58,7 +58,7 @@ def _check_metadata(event, origin):
         expect("an event names its cause", cause, origin.cause and f"{origin.cause.stream.name}:{origin.cause.version}")
 
 
-def check_workers(tenant):
+def check_workers(tenant, stored):
     application, model = tenant.application, tenant.model
     _check_effects(application.effect_keys, model.handled)
     pending = sorted((each.stream, each.name, each.at) for each in application.main.call(application.timers.pending))
@@ -68,7 +68,27 @@ def check_workers(tenant):
     for name, stream in model.streams.items():
         values = [part for each in stream.records if not each.is_erased for part in each.parts]
         shown = [each for each in values if each.kind in SALES or not model.options.is_narrowed]
-        expect("the read model has each event once", rows.get(name, []), shown)
+        found = [value for position, value in rows.get(name, []) if position not in stream.expired_rows]
+        expect("the read model has each event once, and none that is deleted", found, shown)
+        _check_copies(tenant, stream, stored[name])
+
+
+def _check_copies(tenant, stream, events):
+    """Check the copies that the effect has made of a stream's events."""
+    copies = {
+        position: version for (name, position), version in tenant.application.copies.items() if name == stream.name
+    }
+    sales = [each for each in stream.records if any(part.kind in SALES for part in each.parts)]
+    handled = {each.position for each in sales if each in tenant.model.handled}
+    expect("a tombstone leaves the copies of later events", handled - copies.keys(), set())
+    if stream.has_parked:
+        return
+    # A version that the stream has used again since its deletion may stand for a later event, so its copy may stay.
+    whole = [each.version for each in events if each.type == "$deleted" or each.data == b'{"versions":"all"}']
+    later = range(whole[-1] + 1, events[-1].version + 1) if whole else ()
+    left = copies.keys() - {each.position for each in sales}
+    stream.expired_copies |= {each for each in left if copies[each] in later}
+    expect("a tombstone removes the copies of earlier events", left - stream.expired_copies, set())
 
 
 def _check_effects(keys, records):

@@ -110,6 +110,8 @@ def ship(options, sale, state):
     return [copy]
 
 
-def bill(gift, state):
-    """Return the decision of the effect's command."""
+def bill(options, gift, state):
+    """Return the decision of the effect's command, which may close the target if that leaves the commands their IDs."""
+    if len(state) == 2 and options.begins_at_closing and not options.has_short_ids:
+        return [Value("Closed", len(state), gift.customer)]
     return [Value("Shipped", len(state), gift.customer, full_name=gift.full_name)]

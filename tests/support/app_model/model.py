@@ -5,7 +5,7 @@ from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from app_model import domain
-from app_model.domain import BILLS, ERASED, KEEP, OWNERS, SALES, SOURCES, START, TimerChange, Value
+from app_model.domain import BILLS, ERASED, FIELDS, KEEP, OWNERS, SALES, SOURCES, START, TimerChange, Value
 
 
 class LostBeginningError(Exception):
@@ -59,10 +59,19 @@ class Stream:
     records: list[Record] = field(default_factory=list)
     commands: dict[object, Command] = field(default_factory=dict)
     timers: dict[str, Pending] = field(default_factory=dict)
-    timer_correlations: set[str] = field(default_factory=set)
+    timer_correlations: dict[str, int] = field(default_factory=dict)  # each with the order of the next event
     changes: int = 0  # the events and deletions so far, any of which fails an expected version
     had_timers: bool = False
     is_cut: bool = False
+    is_stored: bool = False  # It has any event, also of Rewind's own types.
+    only_tombstone: str = ""  # its type, if the stream has nothing but the tombstone of a deletion that found no events
+    # The positions of the expired events that the read model and the effect may still have.
+    expired_rows: set[int] = field(default_factory=set)
+    expired_copies: set[int] = field(default_factory=set)
+    has_parked: bool = False  # The effect has yet to get the tombstone of its deletion.
+
+    def note_event(self):
+        self.is_stored, self.only_tombstone = True, ""
 
     def first_outcome(self, key):
         """Return the command with a key, as long as one of its events has kept its ID."""
@@ -76,7 +85,8 @@ class Stream:
     def erase(self, records, *, is_whole):
         self.changes += 1
         if is_whole:
-            self.timers, self.commands = {}, {}
+            self.timers, self.commands, self.timer_correlations = {}, {}, {}
+            self.expired_rows, self.expired_copies = set(), set()
         for record in records:
             record.is_erased, record.parts = True, [ERASED] * (record.type != "Junk")
             record.origin = Origin(is_rewritten=record.origin.is_rewritten)
@@ -85,6 +95,7 @@ class Stream:
         """Remove what came before an order."""
         self.records = [each for each in self.records if each.order >= order]
         self.commands = {key: each for key, each in self.commands.items() if each.order >= order}
+        self.timer_correlations = {key: each for key, each in self.timer_correlations.items() if each > order}
         self.changes, self.is_cut = self.changes + 1, True
 
 
@@ -96,6 +107,7 @@ class Model:
         self.unhandled, self.handled = [], []  # the sources' records, before and after the workers have had them
         self.have_workers_begun = False
         self.forgotten = set()
+        self.has_expired = False  # whether any events of the sources' partition have
 
     def state(self, stream, until=None):
         """Return the values of a stream up to an order."""
@@ -143,6 +155,8 @@ class Model:
         changes = [each for each in decision if type(each) is TimerChange]
         stream.timers = self._timers_after(stream, changes, inherited._replace(is_from_block=origin.is_from_block))
         stream.had_timers |= bool(stream.timers)
+        if has_timers_event:
+            stream.note_event()
         records = [self.add(stream, each.kind, [each], origin) for each in decision if type(each) is Value]
         if key and (records or has_timers_event):
             stream.commands[key] = Command(records, has_timers_event, self.order)
@@ -151,11 +165,13 @@ class Model:
         """Follow a `$timers` event that has one timer, and stores its correlation even if that is personal."""
         others = [TimerChange(name, None) for name in stream.timers]
         self.write(stream, [*others, change], Origin(correlation))
-        stream.timer_correlations.add(correlation)
+        stream.note_event()
+        stream.timer_correlations[correlation] = self.order + 1
 
     def add(self, stream, stored_type, parts, origin):
         self.order, stream.changes = self.order + 1, stream.changes + 1
         stream.records.append(record := Record(stream, stored_type, parts, self.order, origin))
+        stream.note_event()
         if stream.name in SOURCES:
             self.unhandled.append(record)
         return record
@@ -163,6 +179,32 @@ class Model:
     def _inherited(self, origin):
         correlation = None if self.options.has_personal_metadata else origin.correlation
         return Origin(correlation, is_rewritten=origin.is_rewritten)
+
+    # Deletion and expiry.
+
+    def finds_nothing(self, stream, tombstone, *, reads_first):
+        """Follow a deletion or an erasure of all events if it finds none, and return whether that is so."""
+        if not stream.is_stored and self.has_expired:
+            stream.is_stored, stream.only_tombstone = True, tombstone
+            stream.expired_rows, stream.expired_copies = set(), set()
+            return True
+        return not stream.is_stored or (reads_first and stream.only_tombstone == tombstone)
+
+    def delete(self, stream):
+        self.unhandled = [each for each in self.unhandled if each.stream is not stream]
+        stream.erase([], is_whole=True)
+        stream.cut(self.order + 1)
+        stream.had_timers = False
+        stream.note_event()
+
+    def expire(self, stream):
+        """Let a stream's events expire. Its timers are renewed if they can fire."""
+        positions = {each.position for each in stream.records}
+        stream.expired_rows, stream.expired_copies = stream.expired_rows | positions, stream.expired_copies | positions
+        stream.cut(self.order + 1)
+        stream.timers = stream.timers if self.options.is_partial else {}
+        stream.is_cut = stream.had_timers = stream.is_stored = bool(stream.timers)
+        stream.changes, stream.only_tombstone, self.has_expired = 0, "", True
 
     # The workers.
 
@@ -202,7 +244,7 @@ class Model:
                 stored = arrivals.get(name, [])[len(target.records) :][:1]
                 record, part = next(queue for each in (*stored, *queues) if (queue := queues.get(each))).pop(0)
                 state = self.state(target)
-                decision = domain.bill(part, state) if name == BILLS else domain.ship(self.options, part, state)
+                decision = (domain.bill if name == BILLS else domain.ship)(self.options, part, state)
                 self.write(target, decision, self._inherited(record.origin)._replace(cause=record))
 
     def fire_all(self, now):
@@ -226,11 +268,15 @@ class Model:
     # Forgetting.
 
     def forget(self, person):
-        """Erase what the manual promises, which leaves out an event that nothing connects with the person."""
-        erased, kept = set(), set()
+        """Erase what the manual promises, which leaves out an event that nothing connects with the person.
+
+        Return the names of the streams that have lost anything.
+        """
+        erased, kept, changed = set(), set(), set()
         for stream in self.streams.values():
+            before = [(each.parts, each.origin) for each in stream.records], stream.timer_correlations
             if self.options.has_personal_metadata and person in stream.customers():
-                erased |= stream.timer_correlations
+                erased, stream.timer_correlations = erased | stream.timer_correlations.keys(), {}
             for record in stream.records:
                 named = stream.customers() or (record.origin.cause.stream.customers() if record.origin.cause else set())
                 values = {getattr(part, each) for part in record.parts for each in OWNERS}
@@ -245,7 +291,21 @@ class Model:
                 record.parts = [Value(*(None if each in theirs else each for each in part)) for part in record.parts]
                 if record.origin.correlation in theirs:
                     record.origin = record.origin._replace(correlation=None)
+            if before != ([(each.parts, each.origin) for each in stream.records], stream.timer_correlations):
+                changed.add(stream.name)
         self.forgotten = (self.forgotten | erased) - kept
+        return changed
+
+    def streams_with_nulls(self, person):
+        """Return the names of the streams in which a personal field has no value, and may be the person's."""
+        return {
+            name
+            for name, stream in self.streams.items()
+            for record in stream.records
+            for part in record.parts
+            for each in FIELDS.get(part.kind, ())
+            if each in OWNERS and getattr(part, each) is None and getattr(part, OWNERS[each]) in (person, None)
+        }
 
     def may_refuse_to_forget(self):
         """Return whether some field has an uncertain owner."""

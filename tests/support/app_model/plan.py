@@ -6,8 +6,9 @@ from typing import NamedTuple
 
 STEP_COUNT = 32
 WEIGHTS = (
-    {"start": 4, "execute": 12, "execute_many": 3, "query": 6, "repeat": 8, "crowd": 4, "bulk": 3, "busy": 2}
-    | {"old": 7, "old_timers": 1, "load": 3, "forget": 6, "erase": 2, "close": 4, "delete": 1, "age": 1, "expire": 0.5}
+    {"start": 4, "execute": 11, "execute_many": 3, "query": 6, "repeat": 6, "crowd": 4, "bulk": 3, "busy": 2}
+    | {"old": 7, "old_timers": 1, "load": 3, "forget": 5, "erase": 2, "close": 3, "age": 1}
+    | {"sell": 1, "repeat_late": 1, "repeat_across_erasure": 1.5, "delete": 1, "expire": 1.5, "replay": 0.5}
     | {"settle": 3, "idle": 2, "fire": 2, "redeploy": 1, "rebuild": 1, "redeliver": 1, "elect": 0.3}
 )
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 
-from app_model import command_steps, other_steps
+from app_model import command_steps, deletion_steps, other_steps
 from app_model.application import Application, HandlerFailedError
 from app_model.checks import arrivals, check_store, check_workers, stored_events
 from app_model.classes import Classes
@@ -20,7 +20,8 @@ from app_model.plan import WEIGHTS
 from app_model.processes import AsyncProcess, Process, running_loop
 from rewind_node.testing import MemoryCluster
 
-STEPS = {name: getattr(command_steps, name, None) or getattr(other_steps, name) for name in WEIGHTS}
+_DEFINED = vars(other_steps) | vars(deletion_steps) | vars(command_steps)
+STEPS = {name: _DEFINED[name] for name in WEIGHTS}
 
 
 class Tenant:
@@ -31,6 +32,7 @@ class Tenant:
         self.requests = []
         self.forms = {}  # by stream
         self.closings = {}  # by stream, the first version and the order of each closing command
+        self.is_aged = False  # whether half of the retention is used up
 
     def draw_side(self, random):
         is_other = random.random() < 0.3 or self.run.is_racing
@@ -85,7 +87,7 @@ class Run:
         for tenant in self.tenants:
             self.other.store.create_context(context := tenant.application.context, ordered=options.is_ordered)
             if options.has_retention:
-                self.other.store.set_retention(context, max_events=other_steps.MAX_EVENTS)
+                self.other.store.set_retention(context, max_events=deletion_steps.MAX_EVENTS)
             tenant.application.deploy(random)
         self.idle(timedelta(0))
 
@@ -93,6 +95,10 @@ class Run:
         self.log(f"{name} in {tenant.application.context}")
         (step or STEPS[name])(tenant, Random(seed))
         check_store(tenant, prefix=SOURCE_PREFIX if self._has_workers else "")
+
+    def follow_with(self, tenant, random, name, **arguments):
+        """Take a step as a part of another, so that what seldom meets by chance does meet."""
+        self._take(tenant, name, random.random(), partial(STEPS[name], **arguments))
 
     def race(self, tenant, name, seed, step):
         """Let the other process take a step while a command decides."""
@@ -144,7 +150,7 @@ class Run:
             tenant.model.begin_workers()
             tenant.model.settle(now, arrivals(stored))
             check_store(tenant, stored)
-            check_workers(tenant)
+            check_workers(tenant, stored)
 
 
 class Interruption(BaseException):

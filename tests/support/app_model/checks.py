@@ -37,6 +37,8 @@ def check_store(tenant, stored=None, prefix=""):
     for name, stream in tenant.model.streams.items():
         if not name.startswith(prefix):
             continue
+        if name.startswith(SOURCE_PREFIX):
+            expect("a source is stored if it has events or a tombstone", bool(stored[name]), stream.is_stored)
         events = [each for each in stored[name] if each.type[0] != "$"]
         found = [(each.type, [*map(run.classes.value_of, run.codecs.whole.decode_all(each))]) for each in events]
         expect("the stored events are the accepted ones", found, [(each.type, each.parts) for each in stream.records])

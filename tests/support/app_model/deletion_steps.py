@@ -54,15 +54,14 @@ def delete(tenant, random, source=None):
     if parks:
         run.settle()
     version = store.version(stream.name)
-    expect("a stream has a version if it has events", bool(version), stream.is_stored)
-    expected = random.choice([ANY, ANY, version, version, version + 1])
+    expected = random.choice([*[ANY, version] * 4, version + 1])
     run.log(f"  {stream.name}: {expected=}, {force=}, {parks=}")
     first = _delete(tenant, stream, expected, force=force, is_stale=expected > version, is_settled=parks)
     if parks and (first or (stream.is_stored and not version)):
         with store.group("bill", prefix=SOURCE_PREFIX) as group:
             next(group).park("the service is down")
         stream.has_parked = True
-    if random.random() < 0.4 and expected <= version:
+    if random.random() < 0.5 and expected <= version:
         run.log("  again")
         if first and expected != ANY:
             expect(
@@ -115,11 +114,14 @@ def age(tenant, _):
 
 
 def expire(tenant, random):
-    """Let all events of the sources' partition expire, while a worker renews the timers. Then delete some sources."""
+    """Let all events of the sources' partition expire, while a worker renews the timers. Then delete the sources."""
     run, model, store = tenant.run, tenant.model, tenant.application.other.store
     if not model.options.has_retention:
         return
     replay(tenant, random)
+    sources = random.sample(list(SOURCES), 3)
+    for source in sources[: random.choice([2, 3])]:  # A stream with timers does not expire completely.
+        run.follow_with(tenant, random, "sell", source=source, ends_timers=True)
     run.settle()
     _outlast_retention(tenant)
     if not model.options.is_partial:  # Such timers cannot fire. Once they are overdue, they expire too.
@@ -132,12 +134,18 @@ def expire(tenant, random):
     tenant.closings.clear()
     for request in tenant.requests:
         request.form = None
+    _delete_expired(tenant, random, sources)
+
+
+def _delete_expired(tenant, random, sources):
+    """Delete or erase each source. The last one begins again before that."""
+    run = tenant.run
     if random.random() < 0.2:
         run.follow_with(tenant, random, "rebuild")
-    for source in random.sample(list(SOURCES), 2):
-        if random.random() < 0.3:
+    for source in sources:
+        if source == sources[-1]:
             run.follow_with(tenant, random, "sell", source=source)
-        if random.random() < 0.15:
+        if random.random() < 0.1:
             run.follow_with(tenant, random, "erase", source=source, is_whole=True)
         else:
             run.follow_with(tenant, random, "delete", source=source)

@@ -146,7 +146,7 @@ def repeated_sources(
     identities: dict[str, str] = {}
     metadata: dict[str, Any] = {}
     for name, source in sources.items():
-        more = {
+        more: dict[str, Any] = {
             SOURCES_KEY: identities | {name: source.identity},
             METADATA_KEY: metadata | {name: source.metadata},
         }

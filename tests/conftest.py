@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 import structlog
+from covered_paths import is_unchanged
 from fork_server import forked_programs
 from hypothesis import settings
 from tiers import QUICK_TIER, Share, share_of, tier_of
@@ -38,6 +39,7 @@ settings.load_profile("rewind")
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--fork-programs", action="store_true", help="start programs from fork servers, as -n does")
     parser.addoption("--all-cases", action="store_true", help="count all cases of the quick tier's files as quick")
+    parser.addoption("--changed", action="store_true", help="leave out the slow tests of parts that have not changed")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -129,6 +131,8 @@ def pytest_itemcollected(item: pytest.Function) -> None:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """In parallel runs, keep tests that share a module fixture on one worker, and interleave the rest."""
+    if config.getoption("changed"):
+        items[:] = [item for item in items if tier_of(item) == "quick" or not is_unchanged(item.path)]
     for item in items:
         if _shares_a_fixture(item) and not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(str(item.path)))

@@ -1,0 +1,74 @@
+"""The costly tests of parts that seldom change, and the paths that each covers.
+
+CI runs them only if one of those paths, or the tests themselves, differ from the last release. The quick tier always
+runs whole, so each part keeps the first case of each cheap test. Before a release, `./run ci all` runs everything.
+
+As a program, this prints the steps of `.ci/run` that can be left out.
+"""
+
+import os
+import re
+import subprocess
+from functools import cache
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+GATEWAY = ("client/rewind/gateway", "client/rewind/formats", "tests/support/gateways")
+BENCH = ("client/rewind/bench", "client/rewind/cli/bench.py")
+EVENTSOURCING = ("client/rewind/eventsourcing",)
+# The code that waits, handles signals, or uses sockets, threads and files in a way that differs between systems.
+SYSTEM = (
+    *("client/rewind/engine", "cluster/rewind_cluster/util", "client/rewind/gateway/server.py"),
+    *(f"client/rewind/cli/{name}.py" for name in ("program", "terminal")),
+    *(f"client/rewind/app/base/{name}.py" for name in ("background", "interrupts", "runtimes", "time_limits")),
+    *("tests/platforms", "tests/support/platforms"),
+)
+STEPS = {
+    "languages": (
+        *(f"client/examples/{language}" for language in ("csharp", "go", "java")),
+        *(*GATEWAY, "tests/client/gateway/other_languages.py"),
+    ),
+    "typescript": ("client/typescript", "docs/develop/typescript.md", *GATEWAY, "tests/client/gateway"),
+    "browser": ("node/rewind_node/admin", "node/rewind_node/health", "tests/node/admin"),
+    "windows": SYSTEM,
+}
+TESTS = {  # These are files or folders of the tiers `slow` and `root`.
+    "tests/client/bench": BENCH,
+    "tests/client/cli/moving": ("client/rewind/cli/moving", "client/rewind/formats"),
+    "tests/client/cli/sql": ("client/rewind/cli/sql", "client/rewind/arrow.py", "docs/develop/sql.md"),
+    "tests/client/eventsourcing": EVENTSOURCING,
+    "tests/client/gateway": (*GATEWAY, "docs/develop/http.md", "docs/operate/gateway.md"),
+    "tests/platforms": SYSTEM,
+    "tests/processes/clients/test_eventsourcing_processes.py": EVENTSOURCING,
+    "tests/processes/clients/test_locust.py": ("tests/load",),
+    "tests/processes/measuring/test_bench_processes.py": BENCH,
+    "tests/processes/network": (
+        *("node/rewind_node/network", "node/rewind_node/formation/handshake.py", "node/rewind_node/admin/*.py"),
+        *(
+            "client/rewind/core/pool",
+            "client/rewind/engine",
+            "cluster/rewind_cluster/access",
+            "cluster/rewind_cluster/util",
+        ),
+    ),
+}
+
+
+@cache
+def has_changed(*paths: str) -> bool:
+    """Return whether paths differ from the last release, in the checkout here or in CHECKOUT. Without Git, they do."""
+    (commit,) = re.findall(r"LAST_RELEASE = (\w+)", (ROOT / "tox.ini").read_text())
+    git = ["git", "-C", os.environ.get("CHECKOUT", ROOT)]
+    questions = ["diff", "--name-only", commit], ["ls-files", "--others", "--exclude-standard"]
+    answers = (subprocess.run([*git, *each, "--", *paths], capture_output=True, check=False) for each in questions)
+    return any(answer.returncode or answer.stdout for answer in answers)
+
+
+def is_unchanged(test_file: Path) -> bool:
+    """Return whether a file of tests is listed here, and covers nothing that has changed."""
+    listed = (tests for tests in TESTS if test_file.is_relative_to(ROOT / tests))
+    return any(not has_changed(tests, *TESTS[tests]) for tests in listed)
+
+
+if __name__ == "__main__":
+    print(*(step for step, paths in STEPS.items() if not has_changed(*paths)))  # noqa: T201 - its result

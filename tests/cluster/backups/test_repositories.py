@@ -113,14 +113,24 @@ def test_an_invalid_url_is_refused_without_repeating_it(url):
     assert "hidden" not in str(raised.value)
 
 
-def test_the_group_can_read_a_backup_in_a_folder_and_other_users_cannot(tmp_path: Path):
+@pytest.mark.parametrize(("is_older", "modes"), [(False, [0o750, 0o750, 0o640]), (True, [0o755, 0o755, 0o644])])
+def test_other_users_can_read_a_backup_only_in_a_cluster_s_folder_that_was_open(tmp_path: Path, is_older, modes):
     previous = os.umask(0o022)
     try:
-        (tmp_path / "older/1").mkdir(parents=True)
-        for path in "older/2/x", "new/1/x":
-            open_repository(str(tmp_path)).write(path, b"")
+        if is_older:
+            (tmp_path / "a").mkdir()
+        open_repository(str(tmp_path)).write("a/1/x", b"")
     finally:
         os.umask(previous)
 
-    paths = "older", "new", "new/1", "new/1/x"
-    assert [stat.S_IMODE((tmp_path / path).stat().st_mode) for path in paths] == [0o750, 0o750, 0o750, 0o640]
+    assert [stat.S_IMODE((tmp_path / path).stat().st_mode) for path in ("a", "a/1", "a/1/x")] == modes
+
+
+@pytest.mark.skipif(not hasattr(os, "geteuid") or os.geteuid() != 0, reason="only root can give a file away")
+def test_a_file_that_root_adds_to_a_chain_belongs_to_the_chain_s_owner(tmp_path: Path):
+    (chain := tmp_path / "a/1").mkdir(parents=True)
+    os.chown(chain, 1001, 1002)
+
+    open_repository(str(tmp_path)).write("a/1/x", b"")
+
+    assert ((chain / "x").stat().st_uid, (chain / "x").stat().st_gid) == (1001, 1002)

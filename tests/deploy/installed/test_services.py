@@ -66,12 +66,14 @@ def stored_streams(machine, server="a.example"):
 
 
 def schedule_backups(machine, clone):
-    install, _ = commands(BACKUP_UNIT if clone == "/clone" else machine.root / "old/deploy/systemd" / BACKUP_UNIT.name)
+    is_old = clone == "/old"  # Its standby reads the backup as any other user does, and must go on after an upgrade.
+    install, _ = commands(machine.root / "old/deploy/systemd" / BACKUP_UNIT.name if is_old else BACKUP_UNIT)
+    with_group = "chown rewind-backup:rewind /mnt/backups && chmod 2750 /mnt/backups"
     machine.shell(
         f"cd {clone}",
         *install,
         "echo REPOSITORY=/mnt/backups >>/etc/rewind-backup/backup.env",
-        "chown rewind-backup:rewind /mnt/backups && chmod 2750 /mnt/backups",
+        "chown rewind-backup /mnt/backups" if is_old else with_group,
     )
 
 

@@ -17,6 +17,8 @@ metadata:
     helm.sh/hook-output-log-policy: hook-failed
 spec:
   backoffLimit: 0
+  # The pod of a failed job would keep its claim from being deleted.
+  ttlSecondsAfterFinished: 600
   template:
     metadata:
       {{- include "rewind.podMetadata" (list $ "jobs" $.Values.jobs) | nindent 6 }}

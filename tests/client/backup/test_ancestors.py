@@ -57,6 +57,12 @@ def test_runs_fail_once_a_deletion_is_older_than_promised_and_until_the_folder_i
     assert failing_days(restored, 1) == []
 
 
+def test_runs_fail_in_time_while_the_cluster_s_timestamps_are_ahead(restored):
+    restored.logs.ahead_us = [365 * DAY_US] * 3
+
+    assert failing_days(restored, 12, {1})[-4:] == [8, 9, 10, 11]
+
+
 def test_the_folder_of_an_unrelated_cluster_is_not_named(model):
     model.run()
     model.replace_cluster()

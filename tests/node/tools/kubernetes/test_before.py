@@ -373,14 +373,15 @@ def test_a_cluster_that_serves_is_not_replaced_by_standbys(namespace):
     assert "must stop together" in refusal(namespace, preparation=[*RESTORE, "--follow"])
 
 
-def test_the_check_of_a_replaced_cluster_covers_all_nodes_and_only_an_upgrade_starts_them_again(namespace):
+def test_the_check_of_a_replaced_cluster_covers_all_nodes_and_only_going_back_starts_them_again(namespace):
     namespace.install(5)
     assert "has 5 nodes" in refusal(namespace, replicas=0, checked_claims=3)
 
     run(namespace, replicas=0, checked_claims=5)
     run(namespace, replicas=0)
     stopped = dict(namespace.state)
-    run(namespace, replicas=5)
+    assert "a switch has replaced this cluster" in refusal(namespace, replicas=5)
+    run(namespace, replicas=5, goes_back=True)
     starting = dict(namespace.state)
     after.run(FakeJob(namespace, replicas=5))
     run(namespace, replicas=5)

@@ -60,6 +60,23 @@ async def test_a_job_over_cleared_elements_stores_each_and_its_repetition_folds_
     assert (again, len(folded) <= 24) == (first, True)
 
 
+async def test_a_job_does_not_ask_its_source_again_after_the_end(own):
+    class Source:  # Like a queue with an end mark, it says only once that it has ended.
+        def __aiter__(self):
+            return self
+
+        async def __anext__(self):
+            if (command := queued.pop(0)) is None:
+                raise StopAsyncIteration
+            return command
+
+    queued = [("s", 1, "id"), None]
+
+    [outcome] = await AsyncCommands(own, CODEC, list, evolve).execute_each(lambda _, n: [Added(n)], Source())
+
+    assert outcome.version == 1
+
+
 async def test_an_oversized_decision_is_refused_early(own):
     folded = []
     commands = AsyncCommands(own, CODEC, int, lambda *_: folded.append(None) or 0)

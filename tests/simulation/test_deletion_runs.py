@@ -114,6 +114,7 @@ MERGES_PLANT = Plant(
 )
 
 
+@pytest.mark.tooling
 def test_merges_interrupt_each_other_in_some_seeds_which_find_a_bug_in_that() -> None:
     def interruptions(seed: int) -> int:
         outcome = run(draw_plan(seed))

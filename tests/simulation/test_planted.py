@@ -34,6 +34,7 @@ def test_every_planted_bug_fits_the_code() -> None:
 
 
 @pytest.mark.parametrize("name", ["stale mark written all the same", "stream subscription starts at its beginning"])
+@pytest.mark.tooling
 def test_a_planted_bug_is_found_and_its_seed_is_clean_without_it(name: str) -> None:
     catch = hunt(PLANTS[name], SEEDS_MAX, short_runs.FIRST_SEED)
 

@@ -8,5 +8,6 @@ NAMES = sorted(set(SHOWN_BY.values()))
 
 
 @pytest.mark.parametrize("name", NAMES)
+@pytest.mark.tooling
 def test_a_plan_is_clean_without_its_bug(name: str) -> None:
     assert not run(PLANS[name]).findings

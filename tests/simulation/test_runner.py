@@ -48,6 +48,7 @@ def small(seed: int, operations: int = 60) -> Plan:
 
 
 @pytest.mark.parametrize("seed", [300_000 + DISKS_SEED, *long_only(DISKS_SEED)])
+@pytest.mark.tooling
 def test_a_seed_takes_the_same_course_in_another_process_with_other_string_hashes(seed):
     seeds = f"{seed}-{seed}"
 

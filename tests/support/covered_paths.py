@@ -16,6 +16,7 @@ ROOT = Path(__file__).parents[2]
 GATEWAY = ("client/rewind/gateway", "client/rewind/formats", "tests/support/gateways")
 BENCH = ("client/rewind/bench", "client/rewind/cli/bench.py")
 EVENTSOURCING = ("client/rewind/eventsourcing",)
+PLACEMENT = ("cluster/rewind_cluster/planning", "node/rewind_node/placement")
 # The code that waits, handles signals, or uses sockets, threads and files in a way that differs between systems.
 SYSTEM = (
     *("client/rewind/engine", "cluster/rewind_cluster/util", "client/rewind/gateway/server.py"),
@@ -36,8 +37,14 @@ TESTS = {  # These are files or folders of the tiers `slow` and `root`.
     "tests/client/bench": BENCH,
     "tests/client/cli/moving": ("client/rewind/cli/moving", "client/rewind/formats"),
     "tests/client/cli/sql": ("client/rewind/cli/sql", "client/rewind/arrow.py", "docs/develop/sql.md"),
+    "tests/client/engine": ("client/rewind/engine", "cluster/rewind_cluster/util"),
     "tests/client/eventsourcing": EVENTSOURCING,
     "tests/client/gateway": (*GATEWAY, "docs/develop/http.md", "docs/operate/gateway.md"),
+    "tests/cluster/raft": ("cluster/rewind_cluster/raft", "cluster/rewind_cluster/entry.py", "tests/support/consensus"),
+    "tests/fast/test_flipped_log_pages.py": (
+        "cluster/rewind_cluster/fast",
+        "node/rewind_node/storage/engine/lmdb_reader.py",
+    ),
     "tests/platforms": SYSTEM,
     "tests/processes/clients/test_eventsourcing_processes.py": EVENTSOURCING,
     "tests/processes/clients/test_locust.py": ("tests/load",),
@@ -51,6 +58,8 @@ TESTS = {  # These are files or folders of the tiers `slow` and `root`.
             "cluster/rewind_cluster/util",
         ),
     ),
+    "tests/simulation/test_lead_label_runs.py": PLACEMENT,
+    "tests/simulation/test_wide_cluster.py": (*PLACEMENT, "cluster/rewind_cluster/raft", "node/rewind_node/network"),
 }
 
 

@@ -238,9 +238,18 @@ class Operator:
             return sorted(event.stream for event in store.read_all())
 
 
+def is_always_named(title):
+    """Return whether the last command names a step whether or not it was done. The run of all steps shows that."""
+    return bool(title and re.fullmatch(r"unchecked: [\w-]+", by_title(NAMED, title) or ""))
+
+
+def titles_of(procedure):
+    return [title for title, _ in steps_of(procedure)[:-1]]
+
+
 @pytest.mark.parametrize(
     ("procedure", "left_out"),
-    [(procedure, title) for procedure in SECTIONS for title in ["", *(each for each, _ in steps_of(procedure)[:-1])]],
+    [(each, title) for each in SECTIONS for title in ["", *titles_of(each)] if not is_always_named(title)],
 )
 def test_without_a_step_the_result_is_right_or_the_last_command_names_it(procedure, left_out, template, tmp_path):
     steps = steps_of(procedure)[:-1]
@@ -263,6 +272,7 @@ def test_without_a_step_the_result_is_right_or_the_last_command_names_it(procedu
         else:
             assert output.endswith(f"the {procedure} is complete once you have done the unchecked steps\n"), output
             assert operator.stored_streams() == operator.streams
+            assert all(by_title(NAMED, each) in output for each in filter(is_always_named, titles_of(procedure)))
 
 
 def test_the_checklist_knows_the_old_node_and_the_users_who_lack_a_new_key(template, tmp_path, monkeypatch):

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from rewind_cluster.clock import microseconds
-from rewind_cluster.settings import Settings
+from rewind_cluster.settings import DEFAULT_BACKUP_AGE_US
 from rewind_node.partition.data_partition import DataPartition
 from rewind_node.partition.deletion.compaction import Compaction
 from rewind_node.state import State
@@ -112,7 +112,7 @@ class BackupHolds:
         """Return the timestamp of the last backup, or 0 if nothing may wait for the next."""
         state, cluster_map = self._state, self._state.cluster_map
         saved, settings = state.last_backup.timestamp(state.wall_us), cluster_map.settings
-        age_us_max = settings.backup_max_age_us or Settings().backup_max_age_us
+        age_us_max = settings.backup_max_age_us or DEFAULT_BACKUP_AGE_US
         if settings.defrag_every_us:  # A removal may wait for two backups, and must be compacted within this time.
             age_us_max = min(age_us_max, settings.defrag_every_us // 2)
         if self.are_suspended or state.store.space.is_low or state.wall_us - microseconds(saved) >= age_us_max:

@@ -126,11 +126,12 @@ def test_a_deletion_without_a_tombstone_says_that_copies_may_hold_expired_events
     until(lambda: store.version("person") == 0)
     store.set_retention("default", max_age=None)
 
-    results = [run(*words.split(), "person", "--yes") for words in ("delete --expected 0", "truncate --before 2")]
+    results = [run("truncate", "person", "--before", "2", "--yes")]
     store.append("person", NewEvent("Said", b"1"))
     results += [run("erase", "person", version, "--yes") for version in ("3", "1")]
 
-    assert [(code, "copies" in errors) for code, _, errors in results] == [*[(0, True)] * 2, (1, True), (0, False)]
+    assert [(code, "copies" in errors) for code, _, errors in results] == [(0, True), (1, True), (0, False)]
+    assert "a tombstone was written" in run("delete", "nobody", "--expected", "0", "--yes")[2]
 
 
 @pytest.mark.parametrize("words", ["delete", "erase --all"])

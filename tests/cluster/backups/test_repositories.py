@@ -126,7 +126,7 @@ def test_other_users_can_read_a_backup_only_in_a_cluster_s_folder_that_was_open(
     assert [stat.S_IMODE((tmp_path / path).stat().st_mode) for path in ("a", "a/1", "a/1/x")] == modes
 
 
-@pytest.mark.skipif(not hasattr(os, "geteuid") or os.geteuid() != 0, reason="only root can give a file away")
+@pytest.mark.root
 def test_a_file_that_root_adds_to_a_chain_belongs_to_the_chain_s_owner(tmp_path: Path):
     (chain := tmp_path / "a/1").mkdir(parents=True)
     os.chown(chain, 1001, 1002)

@@ -335,6 +335,7 @@ def test_unrelated_files_fail_only_a_purge_that_does_not_ignore_them(backup, rep
 @pytest.mark.slow
 def test_verify_names_the_nearest_times_of_one_that_a_compaction_has_removed(cluster, backup, repository, monkeypatch):
     monkeypatch.setattr("rewind_node.partition.data_leader.SNAPSHOT_INTERVAL_US", 50_000)
+    monkeypatch.setattr("rewind_node.maintenance.backup_holds.FREE_SHARE_MAX", 0)  # as on a disk without room
     earlier = backup("run", repository, "--json")[1][0]["until"]
     with rewind.connect(cluster.url) as store:
         time = store.append("mistake", rewind.NewEvent("Placed", b"{}")).time.isoformat()

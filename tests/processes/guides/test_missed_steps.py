@@ -240,7 +240,7 @@ class Operator:
 
 def is_always_named(title):
     """Return whether the last command names a step whether or not it was done. The run of all steps shows that."""
-    return bool(title and re.fullmatch(r"unchecked: [\w-]+", by_title(NAMED, title) or ""))
+    return bool(title and re.fullmatch("unchecked: (deletions|read-models|standbys)", by_title(NAMED, title) or ""))
 
 
 def titles_of(procedure):

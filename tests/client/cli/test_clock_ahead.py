@@ -65,6 +65,15 @@ def test_a_client_s_wrong_clock_extends_a_typed_time_by_a_minute_at_most(lead_s,
     assert limit == now + timedelta(seconds=limit_s)
 
 
+def test_an_unsettled_event_is_not_shown_as_new(store):
+    assert store.run("group", "reset", "mailer", "--to", "start").code == 0
+
+    shown, fields = store.run("group", "show", "mailer"), json.loads(store.run("--json", "group", "show", "mailer").out)
+
+    assert "Opened  stamped in the future" in shown.out
+    assert fields["states"][0]["oldest_unsettled"]["age_seconds"] is None
+
+
 def test_a_subscription_starts_after_an_event_s_own_time(store):
     (first,) = store.read("account")
 

@@ -45,6 +45,21 @@ def test_nodes_serve_and_start_again_whatever_is_deleted_on_a_disk_however_full(
     run_seed(seed, tmp_path, mount)
 
 
+@pytest.mark.parametrize(("percent_full", "is_held"), [(50, True), (80, False)])
+def test_steady_deletions_between_two_backups_do_not_fill_a_disk(filled, percent_full, is_held):
+    with filled(sizes=LARGE, doomed_share=1, percent_full=percent_full, deletion="streams") as run:
+        state, seen = run.members[0].state, set()
+        state.last_backup.record(state.clock.read(state.wall_us), state.wall_us)
+
+        for _ in range(150):  # They write more than the disk has free.
+            assert all(run.append() for _ in range(2))
+            run.delete()
+            run.cluster.turns(1000)
+            seen |= stages(run)
+
+        assert ("backup" in seen) == is_held
+
+
 @pytest.mark.parametrize(("deletion", "share"), [("context", 1), *long_only(("erasure", 0.5))])
 def test_deleting_a_sixth_of_a_full_disk_s_events_from_among_the_others_frees_their_space(filled, deletion, share):
     with filled(sizes=(1400, 1900), doomed_share=1 / 6 / share, deletion=deletion, share=share) as run:

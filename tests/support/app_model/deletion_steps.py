@@ -51,10 +51,11 @@ def delete(tenant, random, source=None):
     """Delete a stream once or twice. Then perhaps write it again, and let the effect get the tombstone after that."""
     run, stream = tenant.run, tenant.model.streams[source or random.choice(list(SOURCES))]
     store, force, parks = tenant.application.other.store, random.random() < 0.4, random.random() < 0.25
-    if parks:
-        run.settle()
+    excess = random.choice([*[None, 0] * 4, 1])  # of the expected version
+    if parks or (excess == 0 and not force and _has_work(stream)):
+        run.settle()  # A timer that is due changes the version.
     version = store.version(stream.name)
-    expected = random.choice([*[ANY, version] * 4, version + 1])
+    expected = ANY if excess is None else version + excess
     run.log(f"  {stream.name}: {expected=}, {force=}, {parks=}")
     first = _delete(tenant, stream, expected, force=force, is_stale=expected > version, is_settled=parks)
     if parks and (first or (stream.is_stored and not version)):
@@ -81,9 +82,13 @@ def delete(tenant, random, source=None):
                 run.follow_with(tenant, random, "redeliver", group="bill")
 
 
+def _has_work(stream):
+    return stream.is_stored and stream.only_tombstone != "$deleted"
+
+
 def _delete(tenant, stream, expected, *, force, is_stale=False, is_settled=False):
     model = tenant.model
-    if not (force or is_stale or is_settled) and stream.is_stored and stream.only_tombstone != "$deleted":
+    if not (force or is_stale or is_settled) and _has_work(stream):
         tenant.run.settle()  # The call would wait for the groups.
     try:
         result = tenant.application.other.store.delete_stream(stream.name, expected, force=force)

@@ -36,6 +36,7 @@ def check_mistake(backups: Backups) -> Iterator[Finding]:
     """Delete something between two backups, restore the moment before, and wait for its compaction."""
     world, random = backups.world, source(backups.world.seed, "mistake")
     cluster_map, caller = await_map(world), Caller(world.clients[0], Shared(Commits(world)))
+    caller._random = source(world.seed, "events around the mistake")  # Its own would repeat the workload's events.
     defrag_every_s = cluster_map.settings.defrag_every_us // 1_000_000
     if cluster_map.limited_contexts or any(host.engine.damaged_rows() for host in world.hosts):
         return  # A limit or a repair ends a hold.

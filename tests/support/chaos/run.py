@@ -36,7 +36,7 @@ def play(
         if shape.deletions:
             operator = Operator(world.cluster, directory)
             stack.callback(operator.stop_backups)
-            operator.start()
+            operator.start(holds=seed % 3 == 0)
             ending = DeletionEnding(world, operator, directory)
         for each in world.fleet.clients:
             world.fleet.start(each)

@@ -51,8 +51,11 @@ class Operator:
         self._backup: subprocess.Popen[bytes] | None = None
         self._client = (sys.executable, "-P", "-m", "rewind", "--servers", cluster.servers, "--json")
 
-    def start(self) -> None:
-        """Create the contexts, make the nodes defragment as often as they can, and start the backups."""
+    def start(self, holds: bool) -> None:
+        """Create the contexts and start the backups.
+
+        The nodes defragment as often as they can, or with `holds` so seldom that compactions wait for a backup.
+        """
         with rewind.connect(self._cluster.servers.split(","), timeout=CALL_S) as store:
             for name in (PEOPLE, *RETENTIONS):
                 store.create_context(name)
@@ -60,7 +63,7 @@ class Operator:
                     self.contexts[name] = context._calls.origin.context
             for name, limits in RETENTIONS.items():
                 store.set_retention(name, **limits)
-        self._run(*self._client, "settings", "defrag-every", "1s")
+        self._run(*self._client, "settings", "defrag-every", "20s" if holds else "1s")
         self._repository.mkdir()
         command = [*self._client, "backup", "run", str(self._repository), *BACKUP_OPTIONS]
         self._backup = self._backups.enter_context(_running(command, self._backup_log))

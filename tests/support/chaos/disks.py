@@ -99,8 +99,15 @@ class PlainDisk:
             if 0 <= offset < len(data):
                 data[offset] ^= 1 << random.randrange(8)
                 offsets.append(offset)
-        self.data_file.write_bytes(data)
+        self.replace_data(data)
         return offsets
+
+    def replace_data(self, data: bytes | bytearray) -> None:
+        """Write the data file durably, so that a later power cut does not empty it."""
+        with self.data_file.open("wb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
 
     def truncate(self, share: float) -> int:
         """Truncate the data file to a fraction of its length, and return the new length."""

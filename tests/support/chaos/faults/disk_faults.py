@@ -223,7 +223,7 @@ def truncate(world: World, random: Random, _: float) -> Course:
         world.note(f"{node.name} says: {node.last_log_line()}")
         if "cut short" not in node.last_log_line() and not node.unread:
             world.cluster.breakdowns.append(f"{node.name}, whose file was cut short, said: {node.last_log_line()}")
-        shutil.copyfile(kept, node.disk.data_file)
+        node.disk.replace_data(kept.read_bytes())
     kept.unlink()
     world.cluster.release(node)
 

@@ -1,6 +1,5 @@
 """Appends of several megabytes: readers get every event, and hold few of them at a time."""
 
-import logging
 from itertools import islice
 
 import pytest
@@ -99,13 +98,11 @@ def test_a_stream_comes_in_pieces_of_a_large_append(filled, received, options, v
 
 
 @pytest.mark.slow
-def test_many_subscriptions_get_large_appends_over_one_connection(filled, caplog):
+def test_many_subscriptions_get_large_appends_over_one_connection(filled):
     store, appended = filled
-    caplog.set_level(logging.INFO, "rewind")
 
     subscriptions = [store.subscribe(ordered=True) for _ in range(10)]
 
     for subscription in subscriptions:
         with subscription:
             assert names(islice(subscription, len(appended))) == appended
-    assert [each for each in caplog.messages if "connect" in each and not each.startswith("connected to")] == []

@@ -6,6 +6,7 @@ With `--all-cases`, a file that has any quick test has all its tests in the quic
 """
 
 from enum import Enum, auto
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -64,6 +65,7 @@ SHARES = {  # A file's own entry overrides that of its folder.
 }
 
 
+@cache
 def share_of(file: Path) -> Share | None:
     """Return the entry of `SHARES` that applies to a file, if any."""
     path = file.relative_to(TESTS)

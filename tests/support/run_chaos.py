@@ -36,6 +36,7 @@ from rewind_cluster.util.signals import interrupt_on_termination
 
 RUN_S = 300.0  # of faults: some sixty, and a hundred thousand calls; the verdict takes another minute
 LARGER_EVERY = 5
+SERVES_S = 5.0
 ZONES = "abc"  # at even seeds
 HUGE = (".img", ".mdb", ".clock", ".so", ".entries")
 
@@ -118,7 +119,8 @@ def main(
             spares = int(any(fault.kind.needs is Capability.MOVES for fault in faults))
             zones = "" if seed % 2 else ZONES
             shape = Shape(size, spares, another=another, rolling=rolling, clients_of=clients_of, zones=zones)
-            shape = replace(shape, pause_ms=pause_ms, deletions=deletions and not (another or clients_of))
+            deletes = deletions and not (another or clients_of)
+            shape = replace(shape, pause_ms=pause_ms, deletions=deletes, serves_s=SERVES_S)
             done.append(_run(seed, faults, shape, place, missing, plant or "", keep))
             if report_file is not None:
                 report.write(report_file, done, missing)

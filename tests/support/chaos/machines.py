@@ -40,7 +40,8 @@ class Shape:
 
     `another`: the `rewind-node` of another version, which nodes alternate with ours. `rolling`: all nodes start with
     it. `clients_of`: the checkout of another version, which half of the clients run. `deletions`: see
-    `chaos.deletions`.
+    `chaos.deletions`. `serves_s`: the time in which the healed cluster must accept writes. The default is for a
+    machine that runs other tests too, where one sync can take seconds.
     """
 
     nodes: int = 3
@@ -53,6 +54,7 @@ class Shape:
     clients_of: Path | None = None
     zones: str = ""
     deletions: bool = False
+    serves_s: float = 30.0
 
 
 def missing_capabilities(directory: Path) -> dict[Capability, str]:

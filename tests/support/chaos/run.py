@@ -44,7 +44,7 @@ def play(
         with HealthWatch(world) as health:
             healed_s = _inject_faults(world, list(faults), health)
         world.note("all is healed")
-        verdict = reach(world, client, [directory / "harness.journal"], healed_s, ending)
+        verdict = reach(world, client, [directory / "harness.journal"], healed_s, shape.serves_s, ending)
         verdict.health_checked_s = health.checked_s
         for text, period_s in health.findings.items():
             verdict.findings.append(Finding("falsely well", text, *(int(each * 1e6) for each in period_s)))

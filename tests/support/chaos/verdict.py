@@ -1,6 +1,6 @@
 """The checks at the end of a run: the healed cluster must recover in bounded time, and hold the right data.
 
-Once the last fault has ended and the nodes listen, every partition accepts writes within five seconds. Every call
+Once the last fault has ended and the nodes listen, every partition accepts writes within `serves_s`. Every call
 completes. Every subscription receives the final events, every group settles them, every remaining replica catches up,
 and all is well. Then the nodes are stopped, and `histories.checker` compares the clients' history with each node's
 stored data.
@@ -26,7 +26,6 @@ from rewind_cluster.errors import DamagedError
 from rewind_node.storage.base.errors import StorageError
 
 START_S = 20.0
-SERVES_S = 5.0
 CALLS_END_S = 45.0  # three times the longest timeout of 8 s, plus the time queued
 LAST_S = 30.0
 ARRIVE_S = 60.0
@@ -83,11 +82,16 @@ class Verdict:
 
 
 def reach(
-    world: World, client: HarnessClient, journals: list[Path], healed_s: float, ending: DeletionEnding | None
+    world: World,
+    client: HarnessClient,
+    journals: list[Path],
+    healed_s: float,
+    serves_s: float,
+    ending: DeletionEnding | None,
 ) -> Verdict:
     """Return the verdict on a run whose last fault was healed at the monotonic time `healed_s`."""
     verdict = Verdict(strikes=world.strikes)
-    _check_service(verdict, world, client, healed_s)
+    _check_service(verdict, world, client, healed_s, serves_s)
     time_factor = (
         1.0 if not verdict.findings else SHORTENED
     )  # there is no point in waiting long for what is broken already
@@ -117,7 +121,7 @@ def reach(
 def _wait_for_starts(world: World, healed_s: float) -> float:
     """Wait until the nodes that were down have opened their ports, and return the time from which they must serve.
 
-    Loading Python takes one second of CPU time, and a busy machine stretches that beyond `SERVES_S`.
+    Loading Python takes one second of CPU time, and a busy machine stretches that to five.
     """
     cluster, give_up = world.cluster, healed_s + START_S
     while time.monotonic() < give_up:
@@ -128,12 +132,12 @@ def _wait_for_starts(world: World, healed_s: float) -> float:
     return give_up
 
 
-def _check_service(verdict: Verdict, world: World, client: HarnessClient, healed_s: float) -> None:
+def _check_service(verdict: Verdict, world: World, client: HarnessClient, healed_s: float, serves_s: float) -> None:
     partitions = range(1, world.cluster.partitions + 1)
-    served = client.probe(partitions, _wait_for_starts(world, healed_s) + SERVES_S)
+    served = client.probe(partitions, _wait_for_starts(world, healed_s) + serves_s)
     for partition in partitions:
         if partition not in served:
-            verdict.found("partition does not serve", f"partition {partition}, {SERVES_S:.0f} s after the last fault")
+            verdict.found("partition does not serve", f"partition {partition}, {serves_s:.0f} s after the last fault")
     if served:
         verdict.serves_s = max(served.values()) - healed_s
 

@@ -15,6 +15,7 @@ from rewind.app.codec import Metadata
 from rewind.app.commands.busy_streams import BusyStreams
 from rewind.app.commands.cache import Borrowed, Cache, StreamLock, wait_for_stream_s
 from rewind.app.commands.closing_events import needed_ids
+from rewind.app.commands.first_reads import FirstReads
 from rewind.app.commands.folding import Loader
 from rewind.app.commands.history import load_past
 from rewind.app.commands.model import Model
@@ -38,6 +39,7 @@ class Executor[S, E]:
         self.runtime = runtime
         self.model = model
         self.busy_streams = BusyStreams()
+        self.first_reads = FirstReads()
         self.paused_guesses = no_pauses()
         self._is_speculative = speculative
         self._cache: Cache[S] = Cache(cache_bytes)
@@ -139,13 +141,14 @@ class Executor[S, E]:
     ) -> Command[S, E]:
         """Return the command for a request whose streams are borrowed."""
         loader = Loader(runtime, self.model, request.deadline, self._cache.capacity, self._era())
+        reads = self.first_reads
         if self.model.closing_class:
             loader.needed_ids = needed_ids(self.model, request.cause, has_id=any(request.keys.values()))
         # `start` may always guess, because no function of the caller would run on a wrong guess.
         if request.is_start or (self._is_speculative and len(request.keys) == 1 and not has_successor):
             paused = no_pauses() if request.is_start else self.paused_guesses  # Its wrong guess wastes no decision.
-            return SpeculativeCommand(runtime, self.model, loader, request, borrowed, paused=paused)
-        return Command(runtime, self.model, loader, request, borrowed, has_successor=has_successor)
+            return SpeculativeCommand(runtime, self.model, loader, request, borrowed, first_reads=reads, paused=paused)
+        return Command(runtime, self.model, loader, request, borrowed, first_reads=reads, has_successor=has_successor)
 
     async def take_turn(
         self, runtime: Runtime, request: Request, borrowed: Borrowed[S], *, has_successor: bool = False

@@ -28,6 +28,7 @@ from rewind.app.base.interrupts import raise_if_interrupt
 from rewind.app.base.runtimes import Runtime, now_s
 from rewind.app.commands.cache import Borrowed
 from rewind.app.commands.entries import Draft, Folded, Freshness, Frozen, may_have_begun_again
+from rewind.app.commands.first_reads import FirstReads
 from rewind.app.commands.folding import Loader
 from rewind.app.commands.model import Model
 from rewind.app.commands.outcomes import Outcome, outcome_of_draft, unchanged
@@ -84,9 +85,10 @@ class SpeculativeCommand[S, E](Command[S, E]):
         request: Request,
         borrowed: Borrowed[S],
         *,
+        first_reads: FirstReads,
         paused: dict[Guess, int],
     ) -> None:
-        super().__init__(runtime, model, loader, request, borrowed)
+        super().__init__(runtime, model, loader, request, borrowed, first_reads=first_reads)
         [self._stream] = request.keys
         self._paused = paused
         # The error of a wrong guess's append, which may have used up the timeout.
@@ -153,6 +155,7 @@ class SpeculativeCommand[S, E](Command[S, E]):
     async def _append_guess(self, draft: Draft, began_s: float) -> Outcome[S, E]:
         """Append as if the stream had been read at `began_s`, or raise `_UnprovenGuessError` if it must be read."""
         stream, entry = self._stream, self._entries[self._stream]
+        self._first_reads.note_append()
         entry.freshness.doubt()  # The entry stays in doubt if the append's outcome is unknown.
         expected, timeout_s = GuessedVersion(entry.version), self._deadline.request_s()
         expected.era = entry.freshness.era if entry.version else 0  # An empty stream is the same in every era.
@@ -203,7 +206,8 @@ class SpeculativeCommand[S, E](Command[S, E]):
     async def _confirm_guess(self, kind: Guess, *, is_slow: bool) -> list[Outcome[S, E]] | None:
         """End a command that appends nothing, or return None to start over because its guess was wrong."""
         before = self._extents()
-        await self._read(self._keys, may_lag=kind is Guess.NEW)  # A stream that is not cached probably exists.
+        # A stream that is not cached probably exists, so the command may yet append.
+        await self._read(self._keys, may_lag=kind is Guess.NEW and self._may_lag())
         if before != self._extents() or not await self._confirm():
             if is_slow:
                 self._paused[kind] = RIGHT_GUESSES_MIN

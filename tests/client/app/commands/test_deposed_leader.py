@@ -93,6 +93,16 @@ def test_a_refusal_comes_from_the_newest_state(execute):
     assert caught.value.args == (BOTH,)
 
 
+def test_refusals_in_a_row_come_from_the_newest_state(execute, store):
+    commands = commands_on(store, cache_bytes=0)
+
+    for _ in range(4):
+        with pytest.raises(RefusedError) as caught:
+            execute(refuse, commands)
+
+        assert caught.value.args == (BOTH,)
+
+
 def test_a_no_op_comes_from_the_newest_state(execute):
     assert execute(add()).state == BOTH
 

@@ -22,7 +22,7 @@ from rewind.core.base.requests import Request
 from rewind.core.base.rows import EventList, Filter
 from rewind.core.order.cuts import CutRequest, CutResult
 from rewind.core.order.merge import Merge
-from rewind.core.reading.reads import PREFETCHED_ROW_BYTES_MAX, RANGE_BYTES_TARGET, RANGE_EVENTS_MAX
+from rewind.core.reading.reads import PREFETCHED_ROW_BYTES_MAX, RANGE_BYTES_TARGET, RANGE_EVENTS_MAX, REQUESTS_MAX
 from rewind.core.reading.rereader import Rereader
 from rewind.core.reading.seek import Seek, SeekResult, positions_and_low_watermarks
 from rewind.errors import InvalidArgument, ProtocolError
@@ -38,7 +38,6 @@ BUFFER_BYTES_MAX = 12 * 1024 * 1024  # Up to 48 partitions get their full share 
 # Even with very many partitions chunks are this large, because a smaller one costs more than its events.
 CHUNK_BYTES_MIN = 48 * 1024
 ROW_BYTES_MIN = 128 * 1024  # Only a large append makes a larger row, because writers end a run at 64 KiB.
-REQUESTS_MAX = 64  # A node answers many small requests in one turn, so they cost less if they come together.
 
 
 @dataclass(slots=True)

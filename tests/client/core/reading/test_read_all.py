@@ -41,13 +41,18 @@ def begin(lab: Any, **options: Any) -> Any:
 Finish = Callable[[Any, Any], list[Event]]
 
 
+def bytes_asked(wanted: tuple[int, Any]) -> int:
+    return getattr(wanted[1].make(0, 0), "bytes_max", 0)
+
+
 def read_on(lab: Any, read: Any, take: Callable[[Any], Iterable[Event]]) -> list[Event]:
     events: list[Event] = []
     asked: list[tuple[int, Any]] = []
     while True:
         while (wanted := read.next_request()) is not None:
             asked.append(wanted)
-        assert len(asked) <= reads.CHUNKS_AHEAD
+        assert sum(map(bytes_asked, asked)) <= reads.CHUNKS_AHEAD * reads.RANGE_BYTES_TARGET
+        assert len(asked) <= reads.REQUESTS_MAX
         events += take(read)
         if not asked or read.full:
             return events
@@ -98,13 +103,34 @@ def test_every_event_of_every_partition_comes_once_and_in_order(
     assert all(event.data == event.stream.encode() for event in events)
 
 
-def test_few_chunks_are_on_their_way_however_many_partitions_there_are(
-    make_lab: Callable[..., Any], finish: Finish
+def test_few_bytes_are_on_their_way_however_many_partitions_there_are(
+    make_lab: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, finish: Finish
 ) -> None:
+    monkeypatch.setattr(reads, "RANGE_EVENTS_MAX", 2)
+    monkeypatch.setattr(reads, "REQUESTS_MAX", 8)
     lab = make_lab(partitions=12).connect()
     fill(lab, *[f"s{number}" for number in range(50)])
 
     assert len(finish(lab, begin(lab))) == 50
+
+
+def test_only_one_request_at_a_time_may_get_a_row_that_is_far_beyond_its_chunk(make_lab: Callable[..., Any]) -> None:
+    read = begin(make_lab(partitions=12).connect())
+    first, *others = [request.make(0, 0) for _, request in iter(read.next_request, None)]
+
+    for each in others:
+        read.accept(each.partition, ContextRange(0, 0, 1, Rows(each.partition, (), 0), withheld=1))
+    again = [request.make(0, 0) for _, request in iter(read.next_request, None)]
+
+    assert (first.row_bytes_max, len(others)) == (0, 11)
+    assert all(0 < each.row_bytes_max < 2 * each.bytes_max for each in others)
+    assert [each.row_bytes_max for each in again] == [reads.PREFETCHED_ROW_BYTES_MAX] * 3
+
+
+def test_a_limit_that_a_few_partitions_can_fill_is_not_asked_of_all(make_lab: Callable[..., Any]) -> None:
+    read = begin(make_lab(partitions=12).connect(), limit=100)
+
+    assert [request.make(0, 0).count_max for _, request in iter(read.next_request, None)] == [25] * 4
 
 
 @pytest.mark.parametrize("chunk", [1, 2, 3, 1000])

@@ -31,7 +31,15 @@ from rewind.calls.calls import After
 from rewind.cli.transfer.holes import Holes, Suspicion
 from rewind.cli.transfer.line_writer import LineWriter
 from rewind.cli.transfer.missing_versions import MissingVersions
-from rewind.cli.transfer.partition_reads import Bound, Span, left_by, may_precede_split, read_partition, spans_of
+from rewind.cli.transfer.partition_reads import (
+    Bound,
+    Span,
+    left_by,
+    may_precede_split,
+    read_partition,
+    read_to_ends,
+    spans_of,
+)
 from rewind.cli.transfer.temporary_tables import collected
 from rewind.core.base.rows import Filter
 from rewind.errors import RewindError
@@ -60,8 +68,17 @@ def write_until(writer: LineWriter, after: After, until: datetime | int, *, allo
         writer.write(takewhile(lambda event: event.timestamp <= last, store.read(stream, after=None)))
     else:
         writer.write(store.read_all(after=after, until=until, prefix=writer.selection.common_prefix, ordered=True))
-    for span in spans_of(store, stream, after, until):
+    for span in _with_later_removals(writer, spans_of(store, stream, after, until)):
         yield from _check_range(writer, span, allows_loss=allows_loss)
+
+
+def _with_later_removals(writer: LineWriter, spans: list[Span]) -> list[Span]:
+    """Return the spans that may have suspects. One search in all partitions usually shows that there are none."""
+    prefix = writer.selection.common_prefix
+    ends = {each.partition: each.end.position for each in spans if prefix or writer.holes[each.partition].judge(each)}
+    tombstones = read_to_ends(writer.store, ends, Filter(REMOVALS, prefix))
+    partitions = {each.partition for each in tombstones if writer.selection.has(each.stream)}
+    return [each for each in spans if each.partition in partitions]
 
 
 def _check_range(writer: LineWriter, span: Span, *, allows_loss: bool) -> Iterator[str]:

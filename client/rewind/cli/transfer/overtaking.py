@@ -6,10 +6,10 @@ the export has a state that the stream never had, so it must go on through that 
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from itertools import chain, islice
+from itertools import islice
 
 from rewind.blocking.store import Store
-from rewind.cli.transfer.partition_reads import read_partition
+from rewind.cli.transfer.partition_reads import read_to_ends
 from rewind.cli.transfer.temporary_tables import collected
 from rewind.core.base.rows import Filter
 from rewind.events import TOMBSTONE_TYPES, Event
@@ -27,9 +27,8 @@ def overtaking(
 ) -> Iterator[Event]:
     """Yield the tombstones after a cut through which an export must go on. `cut` has a position by partition."""
     kinds = Filter(tuple(sorted(TOMBSTONE_TYPES)), prefix)
-    reads = (read_partition(store, partition, kinds, end, None, node_id) for partition, end in cut.items())
     # If it waited for the caller, the search might never catch up with an application that deletes.
-    tombstones = collected(chain.from_iterable(reads))
+    tombstones = collected(read_to_ends(store, cut, kinds, node_id))
     while some := list(islice(tombstones, TOMBSTONES_PER_LOOKUP)):
         last = last_versions({each.stream for each in some})
         yield from (each for each in some if last.get(each.stream, 0) < _version_needed(each))

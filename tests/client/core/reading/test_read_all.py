@@ -11,6 +11,7 @@ from rewind.core.base.rows import Rows
 from rewind.core.reading import reads
 from rewind.errors import InvalidArgument, ProtocolError
 from rewind.events import ANY, Event, NewEvent
+from rewind.tokens import make_token
 from rewind_cluster.protocol.client_messages import CLIENT_CODEC
 from rewind_cluster.protocol.ranges import AllIs, ReadAll, pack_rows
 
@@ -131,6 +132,14 @@ def test_a_limit_that_a_few_partitions_can_fill_is_not_asked_of_all(make_lab: Ca
     read = begin(make_lab(partitions=12).connect(), limit=100)
 
     assert [request.make(0, 0).count_max for _, request in iter(read.next_request, None)] == [25] * 4
+
+
+def test_a_page_begins_with_the_partitions_that_earlier_pages_have_read_least(make_lab: Callable[..., Any]) -> None:
+    lab = make_lab(partitions=12).connect()
+    positions = dict.fromkeys(range(1, 13), 0) | dict.fromkeys(range(1, 9), 25)
+    read = begin(lab, after=make_token(lab.calls.origin, positions), limit=100)
+
+    assert [partition for partition, _ in iter(read.next_request, None)] == [9, 10, 11, 12]
 
 
 @pytest.mark.parametrize("chunk", [1, 2, 3, 1000])

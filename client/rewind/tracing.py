@@ -7,6 +7,7 @@ engine's thread, or in the caller if the append could not be started.
 
 from annotationlib import Format
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from inspect import signature
 from typing import Any, Protocol
 
@@ -34,6 +35,35 @@ class Tracing(Protocol):
 
         If the method has a fourth parameter, `brought`, it gets the metadata of events that carry a trace context.
         """
+
+
+class Span(Trace, Protocol):
+    """A span of `rewind.app`. It must be ended once, and records an error without its message."""
+
+    def current(self) -> AbstractContextManager[object]:
+        """Return a block in which new spans are this one's children."""
+
+    def note(self, name: str, value: str | float) -> None:
+        """Set one of Rewind's own attributes."""
+
+    def note_batch(self, count: int, metadatas: Iterable[bytes | None]) -> None:
+        """Record how many events were processed, and link to the trace contexts in their packed metadata."""
+
+
+class Spans(Protocol):
+    """The spans of `rewind.app`. This interface is not public, so only `rewind.otel` has them."""
+
+    def begin_call(self, name: str, context: str, streams: Sequence[str]) -> Span:
+        """Begin the span of a command or a load."""
+
+    def begin_batch(self, context: str, projection: str, began_ns: int) -> Span:
+        """Begin the span of a projection's transaction, as of an earlier time since the epoch."""
+
+    def begin_wait(self, context: str, projection: str) -> Span:
+        """Begin the span of a wait for a projection."""
+
+    def outside_traces(self) -> AbstractContextManager[object]:
+        """Return a block in which new spans have no parent."""
 
 
 def takes_brought(tracing: Tracing) -> bool:

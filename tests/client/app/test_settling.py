@@ -198,7 +198,11 @@ def test_reactions_and_timers_are_traced_to_their_causes_without_messages(url):
         chain.append(span.name)
         cause = span.links[0].context if span.links else span.parent
         span = cause and spans[cause.span_id]
-    assert chain == ["process Rang", "append", "process $timers", "append $timers", "process Added", "append Added"]
+    assert chain == [
+        *("process Rang", "append", "execute"),
+        *("process $timers", "append $timers", "execute"),
+        *("process Added", "append Added"),
+    ]
     assert (failed.attributes["error.type"], secret in failed.to_json()) == ("RefusedError", False)
 
 

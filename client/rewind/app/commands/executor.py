@@ -1,6 +1,6 @@
 """The executor: the shared state of one `Commands` object, and each call's wait for its streams."""
 
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from datetime import datetime
 from functools import partial
@@ -11,10 +11,12 @@ from typing import Any
 from rewind.app.base.command_ids import CommandId, key_of
 from rewind.app.base.deadline import Deadline
 from rewind.app.base.runtimes import Blocking, Runtime, now_s
+from rewind.app.base.spans import CommandSpan
 from rewind.app.codec import Metadata
 from rewind.app.commands.busy_streams import BusyStreams
 from rewind.app.commands.cache import Borrowed, Cache, StreamLock, wait_for_stream_s
 from rewind.app.commands.closing_events import needed_ids
+from rewind.app.commands.command_spans import in_own_span
 from rewind.app.commands.first_reads import FirstReads
 from rewind.app.commands.folding import Loader
 from rewind.app.commands.history import load_past
@@ -53,8 +55,17 @@ class Executor[S, E]:
         self, stream: str, version: int | None, until: datetime | int | None, timeout: float | None
     ) -> Outcome[S, E]:
         """Return a stream's state. Only a `timeout` of the call's own ends a fold that advances."""
-        runtime, model, stream = self.runtime, self.model, check_stream(stream)
+        runtime, stream = self.runtime, check_stream(stream)
         deadline = Deadline(runtime.timeout_s(timeout), is_strict=timeout is not None)
+        if not runtime.spans:
+            return await self._load(stream, version, until, deadline)
+        work = partial(self._load, stream, version, until, deadline)
+        return await in_own_span(runtime, "load", [stream], deadline, lambda _: work())
+
+    async def _load(
+        self, stream: str, version: int | None, until: datetime | int | None, deadline: Deadline
+    ) -> Outcome[S, E]:
+        runtime, model = self.runtime, self.model
         if version is not None or until is not None:
             return await load_past(runtime, model, deadline, stream, version, until)
         loader = Loader(runtime, model, deadline, self._cache.capacity if deadline.is_strict else 0, self._era())
@@ -93,8 +104,17 @@ class Executor[S, E]:
         request = self.request([stream], lambda _: decision, command_id, metadata, timeout, NO_STREAM)
         return request._replace(is_start=True)
 
-    async def execute(self, request: Request) -> list[Outcome[S, E]]:
+    def execute(self, request: Request) -> Coroutine[Any, Any, list[Outcome[S, E]]]:
         """Execute a command, and return an outcome for each stream."""
+        if not self.runtime.spans:
+            return self._execute(request)
+        work = partial(self._execute_timed, request)
+        return in_own_span(self.runtime, "execute", request.keys, request.deadline, work)
+
+    async def _execute_timed(self, request: Request, span: CommandSpan) -> list[Outcome[S, E]]:
+        return await self._execute(request._replace(decide=span.timed(request.decide)))
+
+    async def _execute(self, request: Request) -> list[Outcome[S, E]]:
         runtime, busy_streams = self.runtime, self.busy_streams
         try:
             while True:

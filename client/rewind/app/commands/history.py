@@ -51,6 +51,8 @@ async def load_past[S, E](
 ) -> Outcome[S, E]:
     """Return a stream's state after the event with `version`, or after the last one that was appended by `until`."""
     search = _Search(runtime, version, until)
+    if deadline.span:  # It waits for no other call.
+        deadline.span.note_fold(deadline.began_s, 0)
     reader = runtime.store.read(stream, after=None, reverse=True, timeout=deadline.timeout_s)
     await runtime.consume(reader, lambda event: search.take(event) or (deadline.is_strict and not deadline.left_s()))
     if version is not None and version > search.newest_version:

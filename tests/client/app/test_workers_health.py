@@ -10,13 +10,25 @@ from http.client import HTTPConnection
 from threading import Event
 
 import pytest
-from app_examples.domain import CODEC, append, refuse
+from app_examples.domain import CODEC, Added, append, commands_on, refuse
 from prometheus_client.parser import text_string_to_metric_families
 from waiting import until
 
 import rewind
 from rewind import InvalidArgument
-from rewind.app import AsyncEffects, AsyncWorkers, Effects, Memory, Projection, ProjectionFailed, Workers
+from rewind.app import (
+    AsyncEffects,
+    AsyncWorkers,
+    Effects,
+    Memory,
+    Pause,
+    Projection,
+    ProjectionFailed,
+    Timer,
+    Timers,
+    Workers,
+    sqlite,
+)
 from rewind.app.base.health_server import CONNECTIONS_MAX
 from rewind.app.base.runtimes import Asyncio
 from rewind_node.testing import MemoryCluster
@@ -36,11 +48,15 @@ def get(address, path):
         return response.status, response.read().decode()
 
 
-def lags(address):
+def metric(address, name):
     status, text = get(address, "/metrics")
     assert status == 200
-    (family,) = text_string_to_metric_families(text)
-    return {each.labels["worker"]: each.value for each in family.samples}
+    samples = [each for family in text_string_to_metric_families(text) for each in family.samples]
+    return {each.labels["worker"]: each.value for each in samples if each.name == name}
+
+
+def lags(address):
+    return metric(address, "rewind_worker_lag_seconds")
 
 
 def view(store, handle=lambda *_: None, name="view"):
@@ -60,6 +76,40 @@ def test_a_worker_that_retries_is_live_and_lags_and_the_port_can_be_used_again(s
             assert (get(address, "/livez?verbose"), get(address, "/")[0]) == ((200, "ok\n"), 404)
         with pytest.raises(ConnectionRefusedError):
             get(address, "/livez")
+
+
+def test_the_metrics_count_the_failures_of_each_kind_of_worker(store, tmp_path):
+    commands, address = commands_on(store), free()
+    commands.execute("s", lambda _: [Added(1), Added(2), Timer.after("t", timedelta(0))])
+
+    def in_sqlite(name, apply, **options):
+        return Projection(store, name, CODEC, sqlite(tmp_path / name), apply, **options)
+
+    def one_at_a_time(_, items):
+        assert len(items) == 1
+
+    def pause(*_):
+        paused.set()
+        raise Pause(60)
+
+    paused, exact = Event(), {"view": 0, "paused": 0, "hook": 2, "bulk": 1, "parking": 2}
+    workers = [
+        view(store),
+        Effects(store, "paused", CODEC, pause, after=None),
+        *(Projection(store, "hook", CODEC, Memory(list), lambda *_: None, after_commit=refuse) for _ in range(2)),
+        in_sqlite("bulk", refuse, apply_many=one_at_a_time),
+        Effects(store, "parking", CODEC, refuse, after=None, max_attempts=1),
+        in_sqlite("failing", refuse),
+        Timers(commands, {"t": refuse}, prefix="s"),
+    ]
+
+    def has_counted():
+        counts = metric(address, "rewind_worker_failures_total")
+        return counts.pop("failing") and counts.pop("$timers s") and counts == exact
+
+    with Workers(*workers, listen=address):
+        until(paused.is_set)
+        until(has_counted)
 
 
 def test_the_probe_fails_once_a_worker_has_ended(store):
@@ -107,7 +157,7 @@ def test_a_scrape_that_waits_and_fails_neither_holds_up_the_probe_nor_shows_the_
         status, text = scrape.result()
 
     assert (probed, status, "secret" in text) == (200, 200, False)
-    assert float(text.split()[-1]) == pytest.approx(timedelta.max.total_seconds())
+    assert float(text.splitlines()[2].split()[-1]) == pytest.approx(timedelta.max.total_seconds())
 
 
 def test_silent_callers_hold_a_bounded_number_of_threads_and_do_not_hold_up_the_end(store, monkeypatch):
@@ -197,7 +247,7 @@ def test_each_context_has_its_own_figure_and_one_that_is_unknown_hides_no_other(
         views = view(store), view(default)
         views[0]._runner.lag = fail
         with Workers(*views, listen=address):
-            (family,) = text_string_to_metric_families(get(address, "/metrics")[1])
+            family, _ = text_string_to_metric_families(get(address, "/metrics")[1])
 
     assert [(each.labels, each.value > 1e9) for each in family.samples] == [
         ({"context": url.rpartition("/")[2], "worker": "view"}, True),

@@ -12,10 +12,11 @@ from rich.table import Table
 from rich.text import Text
 
 from rewind.cli.terminal import EscapingConsole, EscapingTable
-from rewind.events import PROVENANCE_KEY, Event
+from rewind.events import Event
 from rewind.formats.json_values import minified
 from rewind.formats.lines import data_fields, metadata_fields
 from rewind.formats.metadata import json_metadata
+from rewind_cluster.causes import CAUSE_STAMP_KEY, PROVENANCE_KEY
 from rewind_cluster.tags import split_tags
 from rewind_cluster.util.terminal import escape_text as escape_text  # noqa: PLC0414 - commands import it from here
 
@@ -95,6 +96,6 @@ def format_metadata(event: Event) -> str:
     """Format an event's tags and metadata for display, if it has any."""
     tags, packed = split_tags(event.packed_metadata)
     if metadata := json_metadata(packed):
-        metadata = {key: value for key, value in metadata.items() if key != PROVENANCE_KEY}
+        metadata = {key: value for key, value in metadata.items() if key not in {PROVENANCE_KEY, CAUSE_STAMP_KEY}}
     text = "".join(f"  {escape_text(json.dumps(each, ensure_ascii=False))}" for each in (tags, metadata) if each)
     return f"{text}  <{len(packed or ())} bytes of metadata>" if metadata is None else text

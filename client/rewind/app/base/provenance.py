@@ -14,7 +14,8 @@ from typing import Any
 
 import msgpack
 
-from rewind.events import PROVENANCE_KEY, Event
+from rewind.events import Event
+from rewind_cluster.causes import PROVENANCE_KEY
 
 PROVENANCE_BYTES = 12  # as much as a command's key has
 _TIME = re.compile(rb'"\d{4}-\d\d-\d\dT\d\d:[^"]*"')

@@ -11,6 +11,9 @@ addresses than loopback. "A known host" is a trusted `Host` header, see `is_know
 
 A node with a certificate requires TLS in every row. The listen address decides, not the source of a request, because
 behind a local proxy all requests come from loopback. Tokens are looked up again for each request.
+
+The dashboard sends its token in `Rewind-Authorization`, because a proxy may need `Authorization` for its own password.
+Where such a request lacks a token, the status is 403, because a 401 would make the browser forget that password.
 """
 
 import base64
@@ -26,6 +29,7 @@ from starlette.requests import Request
 from rewind_cluster.access.users import Token, token_digest
 from rewind_node.config.options import HttpOptions
 
+PAGE_HEADER = "rewind-authorization"
 BASIC_CHALLENGE = 'Basic realm="Rewind: any name, and a token as the password", charset="UTF-8"'
 # A browser does not prompt for this scheme, so the page itself can ask for a better token.
 BEARER_CHALLENGE = 'Bearer realm="Rewind"'
@@ -117,17 +121,20 @@ class HttpAuthorizer:
         if snapshot is None:  # A 401 would make a browser forget a valid token.
             raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, "the node has not reported yet")
         token = self._token(request)
+        # A password that this node has not asked for is a proxy's, unless it is a token.
+        is_given = bool(_bearer(request) or (self._requires_token and _password(request)))
         # The node's metadata may be outdated, so the token may be a new one. `tokens_behind` is the error text then.
-        if token is None and _token_text(request) and snapshot["tokens_behind"]:
+        if token is None and is_given and snapshot["tokens_behind"]:
             raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, snapshot["tokens_behind"])
         if token is None:
-            reason = "this node does not know the token" if _token_text(request) else "this request needs a token"
+            reason = "this node does not know the token" if is_given else "this request needs a token"
             text = f"{reason}; an administrator makes one: {command}"
-            self._refuse(request, HTTPStatus.UNAUTHORIZED, text, {"WWW-Authenticate": challenge})
+            status = HTTPStatus.FORBIDDEN if PAGE_HEADER in request.headers else HTTPStatus.UNAUTHORIZED
+            self._refuse(request, status, text, {"WWW-Authenticate": challenge})
         return token
 
     def _token(self, request: Request) -> Token | None:
-        snapshot, secret = self._snapshot(), _token_text(request)
+        snapshot, secret = self._snapshot(), _bearer(request) or _password(request)
         if snapshot is not None and secret:
             given = token_digest(secret)
             for name, digest, contexts in snapshot["tokens"]:
@@ -153,13 +160,19 @@ def _address(request: Request) -> str:
     return request.client.host if request.client else ""
 
 
-def _token_text(request: Request) -> str:
-    """Return the token in a request's `Authorization` header, or ""."""
-    scheme, _, given = request.headers.get("authorization", "").partition(" ")
-    if scheme.lower() != "basic":
-        return given.strip() if scheme.lower() == "bearer" else ""
+def _credentials(request: Request, header: str, scheme: str) -> str:
+    """Return what follows the scheme in a header, or "" if it has another scheme."""
+    name, _, given = request.headers.get(header, "").partition(" ")
+    return given.strip() if name.lower() == scheme else ""
+
+
+def _bearer(request: Request) -> str:
+    return _credentials(request, PAGE_HEADER, "bearer") or _credentials(request, "authorization", "bearer")
+
+
+def _password(request: Request) -> str:
     try:
-        return base64.b64decode(given).partition(b":")[2].decode().strip()
+        return base64.b64decode(_credentials(request, "authorization", "basic")).partition(b":")[2].decode().strip()
     except ValueError:
         return ""
 

@@ -12,7 +12,7 @@ import pytest
 from node_cores.health_views import SITUATIONS, assert_command_and_metrics_agree, published
 from node_cores.wide_world import WideWorld
 from playwright.sync_api import BrowserContext, Page, expect
-from real_nodes.browser import open_tab, open_window, refresh
+from real_nodes.browser import in_module, open_tab, open_window, refresh
 
 import rewind
 from rewind import NewEvent
@@ -25,7 +25,8 @@ from rewind_node.tools.local.local_cluster import LocalCluster
 MARKUP = "<img src=x onerror=alert(1)></script>&amp;#?'\""
 BINARY = bytes(range(256)) * 4096
 SMALL_TARGETS = """[...document.querySelectorAll("a[href], button, select, summary, input:not(#follow), .button")]
-    .filter(it => isVisible(it) && it.getBoundingClientRect().height < 39.5).map(it => it.outerHTML.slice(0, 80))"""
+    .filter(it => it.getClientRects().length && it.getBoundingClientRect().height < 39.5)
+    .map(it => it.outerHTML.slice(0, 80))"""
 HEADERS = {
     "well": "All is well",
     "alert": "Serving, and an alert needs attention",
@@ -82,6 +83,16 @@ def test_the_cluster_is_shown_with_its_rate_disk_space_and_groups(page):
     expect(page.locator("#line")).not_to_have_attribute("d", "")
 
 
+def test_the_nodes_are_links_only_where_no_proxy_is_before_the_page(page, nodes):
+    expect(page.locator(".node a")).to_have_count(4)
+    expect(page.locator(".node a[href]")).to_have_count(0)
+
+    page.unroute("**/*")
+    page.goto("/")
+
+    expect(page.locator(".node a").last).to_have_attribute("href", f"http://{nodes.nodes[3].http_address}/")
+
+
 @pytest.mark.parametrize(("count", "name"), [(3, "{}"), (6, "rewind-{}.prod.example.com"), (24, "{}")])
 def test_each_partition_shows_its_leader_and_the_zones_without_scrolling_sideways(page, count, name):
     world = WideWorld(count, partitions=count).bootstrap()
@@ -115,7 +126,9 @@ def test_the_command_the_metrics_and_the_page_show_the_same_verdict_and_lines(pa
     expect(page.locator("#health .up")).to_have_count(int(document["health"] == "well"))
     notes = [line for line in document["notes"] if line not in document["alerts"]]
     for kind in "attention", "alerts", "work", "notes", "security":
-        assert page.locator(f"#{kind} p").all_text_contents() == (notes if kind == "notes" else document[kind])
+        lines = notes if kind == "notes" else document[kind]
+        assert page.locator(f"#{kind} p").all_text_contents() == [line.replace("`", "") for line in lines]
+        assert page.locator(f"#{kind} code").all_text_contents() == re.findall(r"`(.+?)`", "\n".join(lines))
     assert ("Stop no node" in page.inner_text("#cluster")) == (not document["well"])
     is_marked = page.locator("#figures div:has-text('last backup') .bad").count()
     assert is_marked == document["alert_topics"].count("backup")
@@ -124,7 +137,7 @@ def test_the_command_the_metrics_and_the_page_show_the_same_verdict_and_lines(pa
 def test_sizes_are_rounded_as_the_commands_round_them(page):
     sizes = [0, 999, 1000, 3420, 999_000, 999_001, 1_200_000, 999_999_999, 1_260_000_000, 1234 * 10**9]
 
-    assert page.evaluate("sizes => sizes.map(bytes)", sizes) == list(map(format_bytes, sizes))
+    assert in_module(page, "formats", "({bytes}, sizes) => sizes.map(bytes)", sizes) == list(map(format_bytes, sizes))
 
 
 def test_one_of_ten_thousand_streams_is_found(page):
@@ -197,6 +210,7 @@ def test_a_node_that_is_cut_off_says_that_it_shows_only_its_own_view(page):
         node["state"] = "down"
 
     page.route("**/api/status*", lambda route: route.fulfill(json=status))
+    refresh(page)
 
     expect(page.locator("#health")).to_have_text("This node is cut off")
     expect(page.locator("#cut-off")).to_contain_text("n1 does not reach n2, n3, n4")
@@ -240,6 +254,7 @@ def test_a_search_that_stopped_early_says_so_and_continues(page):
 
 def test_a_cause_and_a_tag_are_links_whatever_their_text(page):
     page.goto("#events?stream=effect&version=1")
+    expect(page.locator(".event .unsure")).to_contain_text("unsure")
     page.get_by_role("link", name=f"{MARKUP}:1").click()
     expect(page.locator("#stream")).to_have_text(MARKUP)
     expect(page.locator(".event dl")).to_contain_text("partition")
@@ -344,6 +359,20 @@ def test_the_longest_names_and_the_largest_event_fit_a_phone_and_can_be_saved(pa
     assert saving.value.path().read_bytes() == BINARY
 
 
+def test_on_a_phone_a_group_s_values_stand_on_one_baseline_in_each_line(page):
+    page.set_viewport_size({"width": 390, "height": 800})
+    expect(page.locator("[data-column='oldest unsettled']")).to_contain_text("old")
+    bottoms = """cells => cells.map(cell => {
+        const range = new Range();
+        range.selectNodeContents(document.createTreeWalker(cell, NodeFilter.SHOW_TEXT).nextNode());
+        return Math.round(range.getBoundingClientRect().bottom);
+    })"""
+
+    context, members = page.locator("#groups :is([data-column=context], [data-column=members])").evaluate_all(bottoms)
+
+    assert context == members
+
+
 def test_back_returns_to_the_same_place(page):
     page.goto("#events")
     for count in (2, 3):
@@ -368,6 +397,7 @@ def test_the_keyboard_keeps_its_focus_through_a_refresh_and_can_skip_the_streams
     status["groups"][0]["lag"] = 7
     status["groups"].insert(0, {**status["groups"][0], "group": "first"})
     page.route("**/api/status*", lambda route: route.fulfill(json=status))
+    refresh(page)
     expect(page.locator("#groups [data-column=lag]")).to_have_text(["7", "7"])
 
     page.keyboard.press("Enter")
@@ -395,7 +425,7 @@ def test_the_menu_names_an_unknown_context_and_a_typed_type_may_end_in_a_space(p
 
 def test_the_page_asks_for_a_token_where_the_node_wants_one(page):
     def guard(route):
-        if route.request.headers.get("authorization") == "Bearer reading":
+        if route.request.headers.get("rewind-authorization") == "Bearer reading":
             route.fallback()
         else:
             route.fulfill(status=401, json={"error": "this request needs a token"})

@@ -135,10 +135,11 @@ def test_the_dashboard_is_one_small_page_that_loads_nothing_and_makes_no_markup_
     code, body, headers = asyncio.run(request(app, "/"))
 
     assert code == 200
-    assert len(body.encode()) < 100_000
+    assert len(body.encode()) < 120_000
     assert not re.search(r'src=|href="(?!#|data:)|url\(|@import|HTML', body)
     assert headers["content-security-policy"].startswith("default-src 'none'")
     assert "unsafe" not in headers["content-security-policy"]
+    assert headers["content-security-policy"] != asyncio.run(request(app, "/")).headers["content-security-policy"]
 
 
 NODES = [

@@ -20,7 +20,8 @@ TLS = ("http.crt", "http.key")
 PROBES = {"/livez", "/readyz"}
 CLUSTER = {"/", "/metrics", "/api/status", "/api/throughput"}
 CONTEXTS = {"/api/contexts", "/api/positions"}
-EVENTS = {*CONTEXTS, "/api/unsettled", "/api/streams", "/api/events", "/api/event", "/api/latest", "/api/parked"}
+LISTS = {"/api/streams", "/api/events", "/api/latest", "/api/correlated", "/api/parked", "/api/unsettled"}
+EVENTS = {*CONTEXTS, *LISTS, "/api/event"}
 
 
 class Node:
@@ -38,7 +39,8 @@ class Node:
         """Return the routes that refuse, by status. A "no such stream" error means that access was granted."""
         refusals = {}
         for route in self.app.routes:
-            status = self.get(f"{route.path}?context={context}&stream=private&group=mailer", **how).status
+            query = f"context={context}&stream=private&group=mailer&correlation_id=c"
+            status = self.get(f"{route.path}?{query}", **how).status
             if status not in (200, 404):
                 refusals.setdefault(status, set()).add(route.path)
         return refusals
@@ -116,6 +118,30 @@ def test_a_token_reads_its_contexts_and_learns_of_no_others():
     assert node.get("/api/contexts", **WATCHER).json == {"contexts": []}
     assert [row["context"] for row in node.get("/api/positions", **READER).json["contexts"]] == ["orders", "orders-eu"]
     assert node.get("/api/positions", **WATCHER).json["contexts"] == []
+
+
+def test_a_search_in_several_contexts_needs_a_token_for_each():
+    node = Node(is_secure=True)
+
+    answers = [
+        node.get(f"/api/correlated?correlation_id=c&context=orders,{name}", **READER)
+        for name in ("orders-eu", "salaries")
+    ]
+
+    assert [answer.status for answer in answers] == [404, 403]
+
+
+def test_the_page_s_own_header_counts_before_a_password_and_its_refusal_keeps_that_in_the_browser():
+    node, password = Node(is_secure=True), f"Basic {base64.b64encode(b'ops:of the proxy').decode()}"
+
+    none, wrong, right = (
+        node.get("/api/contexts", authorization=password, rewind_authorization=f"Bearer {token}")
+        for token in ("", "wrong", "reading")
+    )
+
+    assert (none.status, wrong.status, right.status) == (403, 403, 200)
+    assert none.json["error"].startswith("this request needs a token")
+    assert wrong.json["error"].startswith("this node does not know the token")
 
 
 def test_a_removed_token_is_refused_from_the_next_snapshot_on():

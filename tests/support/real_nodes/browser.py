@@ -50,4 +50,15 @@ def open_tab(window: BrowserContext, node: LocalNode) -> Iterator[Page]:
 
 def refresh(page: Page) -> None:
     """Let each visible pane read now, as it does after its pause, and wait for the end of that."""
-    page.evaluate("Promise.all(panes.filter(pane => pane.isVisible).map(pane => pane.read()))")
+    in_module(page, "panes", "({panes}) => Promise.all(panes.filter(pane => pane.isVisible).map(pane => pane.read()))")
+
+
+def in_module(page: Page, name: str, function: str, argument: object = None) -> object:
+    """Call a JavaScript function with the exports of one of the page's modules, and an argument."""
+    return page.evaluate(f"async argument => ({function})(await import('{name}.js'), argument)", argument)
+
+
+def stop_refreshing(page: Page) -> None:
+    """Let each visible pane read now, and then only when the user asks for it."""
+    in_module(page, "panes", "({panes}) => panes.forEach(pane => pane.pauseMs = () => Infinity)")
+    refresh(page)

@@ -1,5 +1,8 @@
 // The chart of events per second.
 
+import {element, fact, fill, find} from "./elements.js";
+import {atLeast, number} from "./formats.js";
+
 const SPANS_MIN = [2, 10, 30, 60]; // the chart uses the shortest of these spans that covers the node's history
 const PLOT = {width: 1000, height: 100};
 
@@ -10,7 +13,7 @@ function ceiling(value) {
 }
 
 // Draws the rates, and returns the one under the pointer (0: at the left edge, 1: at the right), or else the newest.
-function drawChart({events_per_s: rates, step_s: step}, pointer, isWhole) {
+export function drawChart({events_per_s: rates, step_s: step}, pointer, isWhole) {
   const minutes = SPANS_MIN.find(span => span * 60 >= rates.length * step), steps = minutes * 60 / step;
   const top = ceiling(Math.max(10, ...rates)), last = rates.length - 1;
   const x = index => PLOT.width * (1 - (last - index) / steps);

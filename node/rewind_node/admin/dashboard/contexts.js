@@ -3,8 +3,14 @@
 // "positions" is the sum of the newest position in each partition. It is no count of events, because deleted and
 // expired events keep their positions. An incomplete figure is marked with ≥, and the reason stands above it.
 
+import {addressOf} from "./address.js";
+import {cell, element, fill, find, hint, keyed, link, named} from "./elements.js";
+import {TIME_UNITS, atLeast, bytes, counted, localTime, number, sum} from "./formats.js";
+import {Pane} from "./panes.js";
+import {get, missingHints} from "./requests.js";
+
 const NEARLY_FULL = 0.9; // of the limit on stored bytes, as in the status
-const contextsPane = new Pane("stored", {load: loadContexts, draw: drawContexts});
+export const contextsPane = new Pane("stored", {load: loadContexts, draw: drawContexts});
 
 async function loadContexts(pane, signal, reused) {
   const readAfter = page => get("positions", {after: page?.contexts.at(-1).context}, signal);

@@ -1,4 +1,5 @@
-// The list of events: a context's latest, those of a stream, those that match a search, or those of a group.
+// The list of events: a context's latest, those of a stream, those that match a search, and those of a group or
+// of a request, which `group.js` and `correlated.js` read and draw.
 //
 // The list follows new events, unless that would move what the user is reading or pointing at. It is then held: it keeps
 // its first event, is read again from there, and offers the newer ones.
@@ -7,37 +8,44 @@
 // five seconds at most, and then offers to go on. A tag has an index, but a search for a rare type may have to be
 // continued many times. No quorum is needed, so a list may lack the last second's appends, or more on an isolated node.
 
-const eventsPane = new Pane("events", {load: loadEvents, draw: drawEvents, newState: newEventsState});
+import {addressOf, here, isAboutToScroll} from "./address.js";
+import {correlatedRows, correlatedSummary, newCorrelatedState, readCorrelated} from "./correlated.js";
+import {fill, find, hint, isInUse, named} from "./elements.js";
+import {EVENT_GONE, eventRow, eventsOf, isEventAt, queryFor, readEvent} from "./event.js";
+import {atLeast, counted, localTime, number, visible} from "./formats.js";
+import {groupRows, readGroup} from "./group.js";
+import {Pane} from "./panes.js";
+import {get, missingHints} from "./requests.js";
+import {drawUnlock} from "./unlock.js";
+
+export const eventsPane = new Pane("events", {load: loadEvents, draw: drawEvents, newState: newEventsState});
 
 function newEventsState() {
   return {
     opened: new Set(), // the addresses of the events whose rows are open
     first: undefined, // the `version` and `time` of the list's newest event at the last read, where a held list begins
     last: undefined, // the same of its oldest event, which the next read of a search must reach again
+    ...newCorrelatedState(),
   };
 }
 
-// Every page has `events`, each of which gets a row. A group's two pages are its unsettled and its parked events, and
-// may include deleted ones, which have no `stream`. See `readGroup` and `groupRows` in groups.js.
-const eventsOf = pages => pages.flatMap(page => page.events);
-
-function eventsQuery() {
-  const {context, stream, version, time, group, type, tag, until} = here();
+export function eventsQuery() {
+  const {context, stream, version, time, group, correlation, type, tag, until} = here();
+  if (correlation) return {context, correlation, origin: {context, stream, version, time}};
   return stream ? {context, stream, version, time} : group ? {context, group} : {context, type, tag, until};
 }
 
-function isHeld({state}) {
-  const list = find("events"), selection = getSelection();
-  return !find("follow").checked || state.pageCount > 1 || state.opened.size > 0 || isPointedAt(list)
-    || isAboutToScroll() || list.getBoundingClientRect().top < 0 || list.querySelector(":focus-visible")
-    || (!selection.isCollapsed && list.contains(selection.anchorNode));
+export function isHeld({state}) {
+  const list = find("events");
+  return !find("follow").checked || state.pageCount > 1 || state.opened.size > 0 || isInUse(list)
+    || isAboutToScroll() || list.getBoundingClientRect().top < 0;
 }
 
 // Returns the pane's data: its `pages`, the count of `newer` events as text, and the `whole` events of the open rows, by
 // address. `reused` is the data so far if the user has only asked for a further page, and null in a refresh.
 async function loadEvents(pane, signal, reused) {
   const {query, state} = pane;
-  const list = query.group ? {pages: await readGroup(query, signal)} : await readList(pane, signal, reused);
+  const list = await (query.correlation ? readCorrelated : query.group ? readGroup : readList)(pane, signal, reused);
   const queries = new Map(eventsOf(list.pages).map(event => queryFor(event, query)).map(each => [addressOf(each), each]));
   if (query.version && !state.first) { // a link to an event opens it
     for (const [address, each] of queries) if (isEventAt(each, query)) state.opened.add(address);
@@ -74,38 +82,42 @@ function newerText({events, more}, first, {stream}) {
 }
 
 function drawEvents(pane) {
-  const {query, data} = pane, {context, stream, group, type, tag, until} = query ?? {};
+  const {query, data} = pane, {context, stream, group, correlation, type, tag, until} = query ?? {};
   const isSearch = Boolean(type || tag || until), first = data?.pages[0];
-  find("panes").classList.toggle("reading", Boolean(stream || group || isSearch || here().latest));
-  find("filter").hidden = Boolean(stream || group);
+  find("panes").classList.toggle("reading", Boolean(stream || group || correlation || isSearch || here().latest));
+  find("filter").hidden = Boolean(stream || group || correlation);
   find("version").hidden = !stream;
-  find("newest").hidden = find("following").hidden = Boolean(group);
+  find("newest").hidden = find("following").hidden = Boolean(group || correlation);
   find("newest").textContent = data?.newer || "Newest";
   find("newest").classList.toggle("offered", Boolean(data?.newer));
-  const title = stream || (group ? `Group ${group}` : isSearch ? "Matching events" : "Latest events");
-  const about = stream && first ? `version ${number(first.version)} · ${context} · partition ${first.partition}` : context;
+  const title = stream || (correlation ? `Request ${correlation}` : group ? `Group ${group}`
+    : isSearch ? "Matching events" : "Latest events");
+  const about = stream && first ? `version ${number(first.version)} · ${context} · partition ${first.partition}`
+    : correlation && first ? correlatedSummary(data) : context;
   fill(find("stream"), query ? [named(title)] : []);
   fill(find("length"), query ? [new Text(visible(about))] : []);
-  const rows = stream ? eventRows : group ? groupRows : latestRows;
-  fill(find("events"), [...pane.notices(), ...data ? rows(data.pages, query) : []]);
+  const rows = stream ? eventRows : group ? groupRows : correlation ? correlatedRows : latestRows;
+  fill(find("events"), [...pane.notices(), ...data ? rows(pane) : []]);
   drawUnlock();
 }
 
-function latestRows(pages, query) {
-  const rows = [...missingHints("Events", pages), ...eventsOf(pages).map(event => eventRow(event, query))];
+function latestRows(pane) {
+  const {query, data: {pages}} = pane;
+  const rows = [...missingHints("Events", pages), ...eventsOf(pages).map(event => eventRow(pane, event))];
   const {more, stopped_early: hasStopped, searched_to: time} = pages.at(-1);
   if (hasStopped) rows.push(hint(`The search stopped early, at ${localTime(time)}. Older events may match.`));
-  if (more) rows.push(eventsPane.moreButton(hasStopped ? "Search further" : "Older events", pages));
+  if (more) rows.push(pane.moreButton(hasStopped ? "Search further" : "Older events", pages));
   if (rows.length) return rows;
   return [hint(query.type || query.tag || query.until ? "No event matches." : `${query.context} has no events.`)];
 }
 
-function eventRows(pages, query) {
-  const events = eventsOf(pages), rows = events.map(event => eventRow(event, query));
+function eventRows(pane) {
+  const {query, data: {pages}} = pane;
+  const events = eventsOf(pages), rows = events.map(event => eventRow(pane, event));
   if (query.version && !events.some(event => isEventAt(event, query))) {
     rows.unshift(hint(query.time ? EVENT_GONE : `The stream has no event of version ${query.version}.`, "bad"));
   }
-  if (pages.at(-1).more) rows.push(eventsPane.moreButton("Older events", pages));
+  if (pages.at(-1).more) rows.push(pane.moreButton("Older events", pages));
   else if (events.at(-1)?.version !== 1) rows.push(hint("Earlier events were deleted or have expired."));
   return rows;
 }

@@ -1,17 +1,27 @@
 // The cards of the nodes.
 
+import {element, keyed, named} from "./elements.js";
+import {UNKNOWN, bytes, counted, duration, milliseconds, number, visible} from "./formats.js";
+
 const TIGHT = 0.85; // the used share of a node's disk space above which the bar warns
 
-const nodeName = node => visible(node.former ? `former ${node.name}` : node.name);
-const isAway = node => node.state === "down" || node.state === "unresponsive";
+export const nodeName = node => visible(node.former ? `former ${node.name}` : node.name);
+export const isAway = node => node.state === "down" || node.state === "unresponsive";
 
-// A node that serves HTTP only on loopback has an address that means another machine to a remote browser. Through a
-// tunnel it can even be this page's own address.
-function isReached(node, nodes) {
-  const address = node.http_address ?? "", isLocal = host => /^(127\.|\[::1\]|localhost$)/.test(host);
-  return /^[\w.:\[\]-]+$/.test(address) && (isLocal(location.hostname) || !isLocal(address))
-    && nodes.filter(other => other.http_address === address).length === 1;
+const isLocal = url => /^(127\.|\[::1\]$|localhost$)/.test(url.hostname);
+const urlOf = node => /^[\w.:\[\]-]+$/.test(node?.http_address ?? "")
+  ? URL.parse(`${document.documentElement.dataset.scheme}://${node.http_address}/`) : null;
+
+// Returns whether the browser has reached this page's node directly. Through a proxy or a tunnel, the nodes' own
+// addresses lead past it.
+function isDirect({node: name, nodes}) {
+  const own = urlOf(nodes.find(node => node.name === name && !node.former));
+  return ["protocol", "port", "pathname"].every(part => own?.[part] === location[part]) && isLocal(own) === isLocal(location);
 }
+
+// A node that serves HTTP only on loopback has an address that means another machine to a remote browser.
+const isReached = (node, status) => isDirect(status) && urlOf(node) && (isLocal(location) || !isLocal(urlOf(node)))
+  && status.nodes.filter(other => other.http_address === node.http_address).length === 1;
 
 // As in `rewind node list`: whether the node is up, its administrative state, and its work in progress.
 function stateText(node) {
@@ -55,11 +65,11 @@ function keys({fingerprint, secret, certificate_expires_s: expires} = {}) {
     ...expires ? [pair("certificate", until, left > 0 ? "" : "bad")] : []]; // the node decides when to warn
 }
 
-function nodeCard(node, status) {
+export function nodeCard(node, status) {
   const state = node.state === "up" && node.reasons?.length ? "unready" : node.state;
   const name = element("a", "", element("span", `dot ${state}`), nodeName(node));
-  if (isReached(node, status.nodes)) name.href = `${document.documentElement.dataset.scheme}://${node.http_address}/`;
-  else name.title = `serves HTTP at ${node.http_address}, on its own machine: see http-listen`;
+  if (isReached(node, status)) name.href = urlOf(node);
+  else name.title = `serves HTTP at ${node.http_address}, which this browser may not reach: see http-listen`;
   const words = `${stateText(node)}${state === "unready" ? ", not ready" : ""} · ${duration(node.state_s)}`;
   const labels = Object.entries(node.labels).map(([label, value]) => element("span", "role", named(`${label} ${value}`)));
   return keyed(node.id, element("div", `card node ${node.state}`,

@@ -5,13 +5,19 @@
 // - After any other error it drops its data. A refusal is not repeated unasked, because nodes log refusals.
 // - If the node does not know the token, all panes that need it drop their data.
 
-const TICK_MS = 500, CURRENT_MS = 10_000, PAUSE_MS = 5000;
-// A node gives lookups a twentieth of its time. So with this much pause for the time that a read took, a pane takes at
-// most a two-hundredth of it, however large the store is.
-const PAUSE_FACTOR = 10;
-const panes = [];
+import {historyEntry, restoreScroll, view} from "./address.js";
+import {button, element, fill, find, hint, isVisible, keyed} from "./elements.js";
+import {duration} from "./formats.js";
+import {Failure, isOutage, isRefusal} from "./requests.js";
 
-class Pane {
+export const TICK_MS = 500, CURRENT_MS = 10_000, PAUSE_MS = 5000;
+// A node gives lookups a twentieth of its time. So with this much pause for the time that a read took, a pane takes at
+// most a two-hundredth of it, however large the store is. The faster of the last two reads counts, because one slow
+// answer is usually due to the network or to an election.
+const PAUSE_FACTOR = 10;
+export const panes = [];
+
+export class Pane {
   query = null; // what to read; null while the address does not show this pane
   state = null; // `pageCount`, how far the user has paged, and the fields of `newState`; Back returns to it
   data = null;
@@ -19,6 +25,7 @@ class Pane {
   #reading = null;
   #readAt = 0;
   #dueAt = 0;
+  #tookMs = 0; // the time of the last whole read of this query
 
   // `id` names the pane's element. `load(pane, signal, reused)` returns the data. `reused` is null, or earlier data
   // that it need not read again. `draw(pane)` shows the data and the error, either of which may be null.
@@ -46,6 +53,7 @@ class Pane {
     if (state === this.state) return;
     this.expire();
     Object.assign(this, {query, state, data: null, error: null});
+    this.#tookMs = 0;
     this.draw(this);
   }
 
@@ -73,8 +81,9 @@ class Pane {
       if (signal.aborted) return;
       Object.assign(this, {data, error: null});
       this.#reading = null;
-      if (!reused) this.#readAt = beganAt - (data.age_ms ?? 0);
-      this.#dueAt = reused ? dueAt : beganAt + this.pauseMs(Date.now() - beganAt);
+      const tookMs = Date.now() - beganAt;
+      this.#dueAt = reused ? dueAt : beganAt + tookMs + this.pauseMs(Math.min(tookMs, this.#tookMs));
+      if (!reused) [this.#readAt, this.#tookMs] = [beganAt - (data.age_ms ?? 0), tookMs];
       this.draw(this);
     } catch (error) {
       if (!signal.aborted) this.fail(error);
@@ -122,7 +131,7 @@ class Pane {
   }
 }
 
-function tick() {
+export function tick() {
   for (const pane of panes) pane.tick();
-  restoreScroll();
+  if (view() === "cluster" || !panes.some(pane => pane.needsReader && pane.isLoading)) restoreScroll();
 }

@@ -1,11 +1,16 @@
 // The table of partitions. It has a column for each node if that fits, and otherwise lists each partition's replicas.
 
+import {cell, element, fill, find, named} from "./elements.js";
+import {bytes, number, visible} from "./formats.js";
+import {isAway, nodeName} from "./nodes.js";
+
 const DELETION_STAGES = {
   compaction: "compaction", defrag: "defragmentation", failed: "a defragmentation that fails", move: "a move",
   "no-space": "disk space", down: "a node that is down",
 };
 let tooNarrow = ""; // the width and the nodes for which the columns did not fit
 
+export const leaderless = ({partitions}) => partitions.filter(each => each.leader == null).map(each => each.partition);
 const zoneOf = (node, tag) => node.labels.zone == null ? [] : [element(tag, "quiet zone", named(node.labels.zone))];
 const columnHead = node => element("th", "left", nodeName(node), ...zoneOf(node, "div"));
 
@@ -52,7 +57,7 @@ function partitionRow(partition, status, hasColumns) {
     ...replicaCells(partition, status.nodes, hasColumns));
 }
 
-function drawPartitions(status) {
+export function drawPartitions(status) {
   const card = find("partitions").closest(".scroll"), layout = `${card.clientWidth} ${status.nodes.map(nodeName)}`;
   const hasColumns = layout !== tooNarrow;
   fill(find("columns"), [element("tr", "",

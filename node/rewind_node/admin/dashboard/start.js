@@ -1,15 +1,14 @@
 // The forms, the other event handlers, and the start.
 
-const TYPING_MS = 250; // the pause in typing after which a search starts
-let typing;
-
-// Only a change of the address sets the fields, so that a refresh never touches what is typed.
-function fillForms() {
-  const {until, ...given} = here();
-  clearTimeout(typing);
-  for (const id of ["prefix", "version", "type", "tag"]) find(id).value = given[id] ?? "";
-  find("until").value = until ? localTime(until) : "";
-}
+import {addressOf, here, view} from "./address.js";
+import {point, statusPane} from "./cluster.js";
+import {find} from "./elements.js";
+import {eventsPane, isHeld} from "./events.js";
+import {menuPane} from "./menu.js";
+import {TYPING_MS, arrive, go, searchAfter, showView} from "./navigation.js";
+import {TICK_MS, panes, tick} from "./panes.js";
+import {isRefusal, setToken} from "./requests.js";
+import {drawStreams, streamsPane} from "./streams.js";
 
 // The address has the time in UTC, so that a link means the same everywhere. All of the chosen second is included.
 function findEvents() {
@@ -18,15 +17,6 @@ function findEvents() {
   const [type, tag] = ["type", "tag"].map(id => find(id).value === given[id] ? given[id] : find(id).value.trim());
   const until = time && new Date(time).toISOString().replace(".000", ".999999");
   go(addressOf({context: given.context, prefix: given.prefix, latest: 1, type, tag, until}));
-}
-
-function searchAfter(delayMs) {
-  clearTimeout(typing);
-  typing = setTimeout(() => {
-    history.replaceState(history.state, "", addressOf({...here(), prefix: find("prefix").value}));
-    streamsPane.expire();
-    showView();
-  }, delayMs);
 }
 
 const goToNewest = () => go(addressOf({...here(), version: "", time: "", until: ""}));
@@ -51,7 +41,7 @@ find("jump").onsubmit = () => go(addressOf({...here(), version: find("version").
 find("newest").onclick = goToNewest;
 find("follow").onchange = () => find("follow").checked && goToNewest();
 find("unlock").onsubmit = () => {
-  token = find("token").value.trim();
+  setToken(find("token").value.trim());
   find("unlock").reset();
   find(`to-${view()}`).focus(); // the form is about to go, and takes the focus back if the token is refused
   menuPane.show(null); // all that the last token has read goes

@@ -1,63 +1,48 @@
-// The menu of contexts and the list of streams. The menu also tells whether anything may be read at all.
+// The list of streams. While it is in use, its rows stay where they are.
 
-const NO_CONTEXT = "this token may read no context; an administrator makes another: rewind token add NAME --read CONTEXT";
-const menuPane = new Pane("browser", {load: (_, signal) => get("contexts", {}, signal), draw: drawMenu});
-const streamsPane = new Pane("streams", {load: loadStreams, draw: drawStreams});
+import {addressOf, here} from "./address.js";
+import {element, fill, find, hint, isInUse, keyed, link, named} from "./elements.js";
+import {atLeast, counted, number} from "./formats.js";
+import {Pane} from "./panes.js";
+import {get, missingHints} from "./requests.js";
+import {drawUnlock} from "./unlock.js";
 
-function drawMenu({data, error}) {
-  const contexts = data?.contexts ?? [], {context, prefix} = here(), shown = contexts.length ? view() : "";
-  const refusal = error && !data ? error.message : data && !contexts.length ? NO_CONTEXT : "";
-  fill(find("refusal"), refusal ? [element("p", "", refusal)] : []);
-  const names = !contexts.length || contexts.includes(context) ? contexts : [context, ...contexts];
-  fill(find("context"), names.map(name => keyed(name, new Option(visible(name), name))));
-  if (find("context").value !== context) find("context").value = context;
-  find("panes").hidden = shown !== "events";
-  find("stored").hidden = shown !== "contexts";
-  contextsPane.show(shown === "contexts" ? {} : null);
-  streamsPane.show(shown === "events" ? {context, prefix} : null);
-  eventsPane.show(shown === "events" ? eventsQuery() : null);
-  drawStreams(streamsPane);
-  drawUnlock();
-}
-
-// Asks for a token while the present one is unknown, or may not read what the address names.
-function drawUnlock() {
-  const isRefused = [menuPane, streamsPane, eventsPane].some(pane => isRefusal(pane.error));
-  const wasHidden = find("unlock").hidden;
-  find("unlock").hidden = !isRefused && menuPane.data?.contexts.length !== 0;
-  if (wasHidden && !find("unlock").hidden && token && document.activeElement === find(`to-${view()}`)) find("token").focus();
-}
+export const streamsPane = new Pane("streams", {load: loadStreams, draw: drawStreams});
 
 async function loadStreams(pane, signal, reused) {
   const {query} = pane, readAfter = page => get("streams", {...query, after: page?.next}, signal);
   return pane.readPages(reused ?? [await readAfter(null)], readAfter);
 }
 
-function drawStreams(pane) {
-  const {context, prefix, stream, group, type, tag, until} = here();
+export function drawStreams(pane) {
+  const {context, prefix, stream, group, correlation, type, tag, until} = here();
   find("back").href = addressOf({context, prefix});
   find("latest").href = addressOf({context, prefix, latest: 1}); // a narrow window shows them only on request
-  find("latest").setAttribute("aria-current", !(stream || group || type || tag || until));
-  fill(find("streams"), [...pane.notices(), ...pane.data ? streamRows(pane.data, pane.query, stream) : []]);
+  find("latest").setAttribute("aria-current", !(stream || group || correlation || type || tag || until));
+  fill(find("streams"), [...pane.notices(), ...pane.data ? streamRows(pane.data, pane.query, !correlation && stream) : []]);
   drawUnlock();
 }
 
-// Leaves out the new streams that would move a row which is shown.
-function withoutInserted(streams) {
+// Returns the streams without the new ones that would move a row which is shown, and their count as text. A row that
+// they have pushed off the last page stays, without its version.
+function heldStreams(streams, {more, next}) {
   const shown = new Set(Array.from(find("streams").querySelectorAll("a"), row => row.dataset.key));
-  const last = streams.findLastIndex(({stream}) => shown.has(stream));
-  return streams.filter(({stream}, index) => index > last || shown.has(stream));
+  const pushedOff = [...shown.difference(new Set(streams.map(({stream}) => stream)))].filter(stream => more && stream > next);
+  const all = [...streams, ...pushedOff.map(stream => ({stream}))], last = all.findLastIndex(({stream}) => shown.has(stream));
+  const held = all.filter(({stream}, index) => index > last || shown.has(stream));
+  return [held, held.length < all.length && atLeast(counted(all.length - held.length, "new stream"), !pushedOff.length)];
 }
 
 function streamRows(pages, {context, prefix}, current) {
-  const all = pages.flatMap(page => page.streams), streams = isPointedAt(find("streams")) ? withoutInserted(all) : all;
+  const all = pages.flatMap(page => page.streams);
+  const [streams, waiting] = isInUse(find("streams")) ? heldStreams(all, pages.at(-1)) : [all];
   const rows = streams.map(({stream, version}) => {
     const row = link(addressOf({context, prefix, stream}), "ends", named(stream), element("span", "quiet", number(version)));
     row.setAttribute("aria-current", stream === current);
     return keyed(stream, row);
   });
   rows.unshift(...missingHints("Streams", pages));
-  if (streams.length < all.length) rows.push(hint(`${counted(all.length - streams.length, "new stream")} will appear.`));
+  if (waiting) rows.push(hint(`${waiting} will appear.`));
   if (pages.at(-1).more) {
     if (!pages.at(-1).streams.length) rows.push(hint("Only deleted or expired streams were found so far."));
     rows.push(streamsPane.moreButton("More streams", pages));

@@ -40,6 +40,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--fork-programs", action="store_true", help="start programs from fork servers, as -n does")
     parser.addoption("--all-cases", action="store_true", help="count all cases of the quick tier's files as quick")
     parser.addoption("--changed", action="store_true", help="leave out the slow tests of parts that have not changed")
+    parser.addoption("--listing", type=Path, help="a file for the IDs of all tests but `tooling`, whatever -m selects")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -133,6 +134,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """In parallel runs, keep tests that share a module fixture on one worker, and interleave the rest."""
     if config.getoption("changed"):
         items[:] = [item for item in items if tier_of(item) == "quick" or not is_unchanged(item.path)]
+    if (listing := config.getoption("listing")) and os.environ.get("PYTEST_XDIST_WORKER", "gw0") == "gw0":
+        listing.write_text("".join(f"{item.nodeid}\n" for item in items if not item.get_closest_marker("tooling")))
     for item in items:
         if _shares_a_fixture(item) and not item.get_closest_marker("xdist_group"):
             item.add_marker(pytest.mark.xdist_group(str(item.path)))

@@ -355,28 +355,20 @@ def test_a_held_list_stays_still_at_every_width(page, operator):
     assert top_by_width() == before
 
 
-def test_a_selection_from_the_title_into_the_rows_holds_the_list(page, operator):
-    operator.append("counter", numbered(2))
-    page.goto("#events?stream=counter")
-    page.mouse.move(0, 0)
-    page.locator("summary code").first.evaluate("code => getSelection().setBaseAndExtent(stream, 0, code, 1)")
-
-    operator.append("counter", numbered(1, 3))
-    refresh(page)
-
-    expect(page.locator("#newest")).to_have_text("1 newer event")
-
-
-def test_a_focused_stream_stays_when_new_ones_fill_the_page(page, operator):
-    operator.append("z", PERSON)
+def test_a_selection_from_the_title_holds_the_events_and_the_focus_holds_the_streams(page, operator):
+    operator.append("z", numbered(2))
+    page.goto("#events?stream=z")
     refresh(page)
     page.mouse.move(0, 0)
     page.focus("#skip")
     page.keyboard.press("Tab")
+    page.locator("summary code").first.evaluate("code => getSelection().setBaseAndExtent(stream, 0, code, 1)")
 
-    operator.call(lambda store: [each.result() for each in [store.submit(f"a{n}", PERSON) for n in range(PAGE + 1)]])
+    streams = ["z", *(f"a{number}" for number in range(PAGE + 1))]
+    operator.call(lambda store: [each.result() for each in [store.submit(name, PERSON) for name in streams]])
     refresh(page)
 
+    expect(page.locator("#newest")).to_have_text("1 newer event")
     expect(page.locator("#streams .hint")).to_have_text("≥ 50 new streams will appear.")
     expect(page.locator("#streams :focus bdi")).to_have_text("z")
 

@@ -16,16 +16,17 @@ from rewind.app.codec import Metadata
 from rewind.app.commands.busy_streams import BusyStreams
 from rewind.app.commands.cache import Borrowed, Cache, StreamLock, wait_for_stream_s
 from rewind.app.commands.closing_events import needed_ids
+from rewind.app.commands.command_reads import CommandReads
 from rewind.app.commands.command_spans import in_own_span
 from rewind.app.commands.first_reads import FirstReads
 from rewind.app.commands.folding import Loader
 from rewind.app.commands.history import load_past
 from rewind.app.commands.model import Model
-from rewind.app.commands.outcomes import Outcome, unchanged
+from rewind.app.commands.outcomes import REPEATED_REACTION, START_OVER, Outcome, unchanged
 from rewind.app.commands.repeated_decisions import check_list
 from rewind.app.commands.requests import Decide, Expected, Request, check_expected
 from rewind.app.commands.shared_appends import Share
-from rewind.app.commands.speculation import SpeculativeCommand, no_pauses
+from rewind.app.commands.speculation import Speculation, no_pauses
 from rewind.app.commands.stream_commands import Command, Result
 from rewind.arguments import check_stream
 from rewind.errors import InvalidArgument, StorageFull, Unavailable
@@ -105,7 +106,7 @@ class Executor[S, E]:
         return request._replace(is_start=True)
 
     def execute(self, request: Request) -> Coroutine[Any, Any, list[Outcome[S, E]]]:
-        """Execute a command, and return an outcome for each stream."""
+        """Execute a command, and return an outcome for each stream. A repeated reaction has none."""
         if not self.runtime.spans:
             return self._execute(request)
         work = partial(self._execute_timed, request)
@@ -120,7 +121,7 @@ class Executor[S, E]:
             while True:
                 async with self.borrow(runtime, request) as borrowed:
                     pause_s = busy_streams.pause_s(*request.keys) if request.cause else 0
-                    result = None if pause_s else await self.take_turn(runtime, request, borrowed)
+                    result = START_OVER if pause_s else await self.take_turn(runtime, request, borrowed)
                     if isinstance(result, Share) and not any(lock.waiters for lock in borrowed.locks.values()):
                         await borrowed.end_shared_appends(runtime)
                     if request.cause and not pause_s:
@@ -128,8 +129,8 @@ class Executor[S, E]:
                 if pause_s:
                     await runtime.sleep(pause_s)
                 outcomes = await result.outcomes(runtime, request.deadline) if isinstance(result, Share) else result
-                if outcomes is not None:
-                    return outcomes
+                if outcomes is not START_OVER:
+                    return [] if outcomes is REPEATED_REACTION else outcomes
         except Unavailable as error:
             if full := self.full_disk(request):
                 raise full from error
@@ -156,32 +157,38 @@ class Executor[S, E]:
             self._cache, self._pid = Cache(self._cache.capacity), getpid()
         return self._cache.borrow(runtime, streams, wait_s)
 
-    def command(
-        self, runtime: Runtime, request: Request, borrowed: Borrowed[S], *, has_successor: bool = False
-    ) -> Command[S, E]:
-        """Return the command for a request whose streams are borrowed."""
-        loader = Loader(runtime, self.model, request.deadline, self._cache.capacity, self._era())
-        reads = self.first_reads
-        if self.model.closing_class:
-            loader.needed_ids = needed_ids(self.model, request.cause, has_id=any(request.keys.values()))
-        # `start` may always guess, because no function of the caller would run on a wrong guess.
-        if request.is_start or (self._is_speculative and len(request.keys) == 1 and not has_successor):
-            paused = no_pauses() if request.is_start else self.paused_guesses  # Its wrong guess wastes no decision.
-            return SpeculativeCommand(runtime, self.model, loader, request, borrowed, first_reads=reads, paused=paused)
-        return Command(runtime, self.model, loader, request, borrowed, first_reads=reads, has_successor=has_successor)
-
     async def take_turn(
-        self, runtime: Runtime, request: Request, borrowed: Borrowed[S], *, has_successor: bool = False
-    ) -> Result[S, E] | None:
-        """Run a command on its borrowed streams, in their shared append if it can join that. None means to repeat."""
-        command, deadline = self.command(runtime, request, borrowed, has_successor=has_successor), request.deadline
+        self,
+        runtime: Runtime,
+        request: Request,
+        borrowed: Borrowed[S],
+        *,
+        has_successor: bool = False,
+        must_join: bool = False,
+    ) -> Result[S, E]:
+        """Run a command on its borrowed streams, in their shared append if it can join that.
+
+        With `must_join`, a command that cannot join does nothing, and gets `START_OVER`.
+        """
+        model, deadline = self.model, request.deadline
+        loader = Loader(runtime, model, deadline, self._cache.capacity, self._era())
+        if model.closing_class:
+            loader.needed_ids = needed_ids(model, request.cause, has_id=any(request.keys.values()))
+        reads = CommandReads(runtime, loader, request, borrowed, self.first_reads)
+        command = Command(runtime, model, request, borrowed, reads, has_successor=has_successor)
         for stream, lock in borrowed.locks.items():
+            if lock.shared and command.may_join(lock.shared):
+                return await command.join(lock.shared)
+            if must_join:
+                return START_OVER
             if lock.shared:
-                if command.may_join(lock.shared):
-                    return await command.join(lock.shared)
                 await borrowed.end_shared_appends(runtime, partial(wait_for_stream_s, deadline, stream, lock))
         if deadline.lost_races:  # After a shared append has lost a race, the first member to come back pauses for all.
             await runtime.sleep(deadline.backoff_s())
+        # `start` may always guess, because no function of the caller would run on a wrong guess.
+        if request.is_start or (self._is_speculative and len(request.keys) == 1 and not has_successor):
+            paused = no_pauses() if request.is_start else self.paused_guesses  # Its wrong guess wastes no decision.
+            return await Speculation(runtime, model, request, borrowed, command, paused).run()
         return await command.run()
 
 

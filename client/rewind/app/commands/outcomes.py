@@ -1,7 +1,8 @@
 """The outcome of a command, from its append or from its stored events."""
 
 from dataclasses import dataclass, field
-from typing import Any
+from enum import Enum, auto
+from typing import Any, Final, Literal
 
 from rewind.app.commands.entries import Draft, Folded
 from rewind.app.commands.model import Model
@@ -25,6 +26,19 @@ class Outcome[S, E]:
     token: str | None
     first_version: int | None = None
     is_repeated: bool = field(default=False, compare=False)
+
+
+class NoOutcome(Enum):
+    """Why a step of a command has no outcome."""
+
+    START_OVER = auto()  # Its entries were outdated, so the command must decide again.
+    REPEATED_REACTION = auto()  # It is done. A reactor uses no outcome, and computing one may take another fold.
+
+
+START_OVER: Final = NoOutcome.START_OVER
+REPEATED_REACTION: Final = NoOutcome.REPEATED_REACTION
+
+type StartOver = Literal[NoOutcome.START_OVER]
 
 
 def outcome_of[E, S](result: AppendResult, count: int, values: tuple[E, ...], state: S) -> Outcome[S, E]:

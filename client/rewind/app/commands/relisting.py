@@ -12,7 +12,7 @@ from rewind.app.base.timer_events import encode_timers, repeated_sources
 from rewind.app.commands.entries import Folded
 from rewind.app.commands.folding import Loader
 from rewind.app.commands.model import Model
-from rewind.app.commands.shared_appends import CONFLICTS
+from rewind.app.commands.stream_appends import CONFLICTS
 from rewind.events import TIMERS_TYPE, NewEvent
 
 

@@ -21,19 +21,16 @@ one, as after a lost connection. Era 0 proves nothing. The append of a guess is 
 While a kind of guess is *paused*, commands read first, and count down the guesses that would have been right.
 """
 
-from contextlib import suppress
 from enum import Enum, auto
 
 from rewind.app.base.interrupts import raise_if_interrupt
 from rewind.app.base.runtimes import Runtime, now_s
 from rewind.app.commands.cache import Borrowed
-from rewind.app.commands.entries import Draft, Folded, Freshness, Frozen, may_have_begun_again
-from rewind.app.commands.first_reads import FirstReads
-from rewind.app.commands.folding import Loader
+from rewind.app.commands.entries import Draft, Folded, Freshness, Frozen
 from rewind.app.commands.model import Model
-from rewind.app.commands.outcomes import Outcome, outcome_of_draft, unchanged
+from rewind.app.commands.outcomes import START_OVER, Outcome, StartOver, outcome_of_draft, unchanged
 from rewind.app.commands.requests import Request
-from rewind.app.commands.shared_appends import CONFLICTS
+from rewind.app.commands.stream_appends import CONFLICTS, StreamAppend, Verdict
 from rewind.app.commands.stream_commands import Command, Result
 from rewind.core.appends.append import GuessedVersion
 from rewind.errors import (
@@ -46,7 +43,7 @@ from rewind.errors import (
     TooLarge,
     Unavailable,
 )
-from rewind.events import ANY, Event, RepeatedResult
+from rewind.events import ANY, Event
 
 # A wrong guess costs about as much as a right guess saves. After a wrong guess, commands read first, until this many
 # guesses would have been right. So where processes share their streams, few commands pay for a wrong guess.
@@ -70,151 +67,161 @@ def no_pauses() -> dict[Guess, int]:
     return dict.fromkeys(Guess, 0)
 
 
-class _UnprovenGuessError(Exception):
-    """Ends the append of a guess that has written nothing new, so that the command reads its stream."""
+class Speculation[S, E]:
+    """The guess of a command on one stream. Unless that is right, `command` goes on as usual.
 
-
-class SpeculativeCommand[S, E](Command[S, E]):
-    """A command on one stream that may guess. It shares `paused` with the other commands of its `Commands`."""
+    It shares `paused` with the other commands of its `Commands`.
+    """
 
     def __init__(
         self,
         runtime: Runtime,
         model: Model[S, E],
-        loader: Loader[S, E],
         request: Request,
         borrowed: Borrowed[S],
-        *,
-        first_reads: FirstReads,
+        command: Command[S, E],
         paused: dict[Guess, int],
     ) -> None:
-        super().__init__(runtime, model, loader, request, borrowed, first_reads=first_reads)
-        [self._stream] = request.keys
+        self._runtime = runtime
+        self._model = model
+        self._request = request
+        self._borrowed = borrowed
+        self._command = command
+        self._reads = command.reads
         self._paused = paused
-        # The error of a wrong guess's append, which may have used up the timeout.
-        self._append_error: Exception | None = None
+        [(self._stream, self._key)] = request.keys.items()
 
     async def run(self) -> Result[S, E]:
-        """Execute the command, with a guess if one is possible and not paused."""
-        if not self._unread():
-            return await self._run_on_entries()
-        entry = self._entries.get(self._stream)
+        """Do what `Command.run` does, with a guess if one is possible and not paused."""
+        command = self._command
+        if not self._reads.unread():
+            return await command.run_on_entries()
+        entry = self._borrowed.entries.get(self._stream)
         version = entry.version if entry else 0
         if (kind := self._possible_guess(entry, version)) is None:
-            return await super().run()
+            return await command.run()
         if not self._paused[kind]:
-            return await self._attempt_guess(kind) or await self._run_on_entries()
-        outcomes = await super().run()
-        if isinstance(outcomes, list) and outcomes and outcomes[0].first_version == version + 1:
+            guessed = await self._attempt_guess(kind)
+            return await command.run_on_entries() if guessed is START_OVER else guessed
+        result = await command.run()
+        if isinstance(result, list) and result[0].first_version == version + 1:
             self._paused[kind] = max(0, self._paused[kind] - 1)
-        return outcomes
+        return result
 
     def _possible_guess(self, entry: Folded[S] | None, version: int) -> Guess | None:
         """Return the kind of guess that could replace the first read, if there is one."""
-        key = self._keys[self._stream]
-        if entry and version and (key in entry.commands or not entry.freshness.is_provable(self._loader.era)):
+        era = self._reads.loader.era
+        if entry and version and (self._key in entry.commands or not entry.freshness.is_provable(era)):
             return None
         if self._request.expected == ANY:
             return Guess.UNCHANGED if version else Guess.NEW
         return Guess.EXPECTED if self._request.expected == version else None
 
-    async def _attempt_guess(self, kind: Guess) -> list[Outcome[S, E]] | None:
-        """Decide without a read. Return the outcome if the guess was right, or None to start over."""
-        stream, drafts, refusal, began_s = self._stream, None, None, now_s()
-        if stream not in self._entries:
-            self._entries[stream] = Folded(Frozen(self._model.initial()), freshness=Freshness(era=self._loader.era))
+    async def _attempt_guess(self, kind: Guess) -> list[Outcome[S, E]] | StartOver:
+        """Decide without a read, and append or confirm the decision. Before `START_OVER`, read the stream."""
+        stream, entries, drafts, refusal, began_s = self._stream, self._borrowed.entries, None, None, now_s()
+        if stream not in entries:
+            entries[stream] = Folded(Frozen(self._model.initial()), freshness=Freshness(era=self._reads.loader.era))
         try:
-            entries = [self._entries[stream]]
-            drafts = self._drafter.drafts(self._request.decide(entries), entries)
+            guess = [entries[stream]]
+            drafts = self._command.drafter.drafts(self._request.decide(guess), guess)
         except Exception as error:  # noqa: BLE001 - raised once the guess is confirmed
             raise_if_interrupt(error)
             refusal = error
-        if not drafts:
-            try:
-                outcomes = await self._confirm_guess(kind, is_slow=now_s() - began_s > SLOW_DECIDE_S)
-                if outcomes and refusal is not None:
-                    raise refusal
-                return outcomes
-            finally:
-                del refusal  # avoids a reference cycle through the error's traceback
+        if drafts:
+            return await self._append_or_read(kind, drafts[stream], began_s)
         try:
-            with suppress(*CONFLICTS, _UnprovenGuessError):
-                return [await self._append_guess(drafts[stream], began_s)]
+            if not await self._confirm_guess(kind, is_slow=now_s() - began_s > SLOW_DECIDE_S):
+                return START_OVER
+            outcome = unchanged(entries[stream])
+            if refusal is not None:
+                raise refusal
+            return [outcome]
+        finally:
+            del refusal  # avoids a reference cycle through the error's traceback
+
+    async def _confirm_guess(self, kind: Guess, *, is_slow: bool) -> bool:
+        """Read the stream for a command that appends nothing, and return whether its guess was right."""
+        reads, before = self._reads, self._reads.extents()
+        # A stream that is not cached probably exists, so the command may yet append.
+        await reads.read([self._stream], may_lag=kind is Guess.NEW and reads.may_lag())
+        is_right = before == reads.extents() and await reads.confirm()
+        if is_slow and not is_right:
+            self._paused[kind] = RIGHT_GUESSES_MIN
+        return is_right
+
+    async def _append_or_read(self, kind: Guess, draft: Draft, began_s: float) -> list[Outcome[S, E]] | StartOver:
+        """Append a guess. If that writes nothing new, pause its kind and read the stream."""
+        reads = self._reads
+        try:
+            if (outcome := await self._append_guess(draft, began_s)) is not START_OVER:
+                return [outcome]
         except _BEFORE_VERSION_CHECK as error:
-            self._paused[kind], self._append_error, before = RIGHT_GUESSES_MIN, error, self._extents()
-            await self._load(stream)  # Unlike `_read`, this reads even if the deadline has passed.
-            if before == self._extents():
+            self._paused[kind], self._command.late_error, before = RIGHT_GUESSES_MIN, error, reads.extents()
+            await reads.read_even_if_late(self._stream)
+            if before == reads.extents():
                 raise
-            return None
+            return START_OVER
         self._paused[kind] = RIGHT_GUESSES_MIN
         # A conflict with `expected` must be confirmed by a linearizable read, so after such a guess the first read is
         # already linearizable.
-        await self._read([stream], may_lag=kind is not Guess.EXPECTED)
-        return None
+        await reads.read([self._stream], may_lag=kind is not Guess.EXPECTED)
+        return START_OVER
 
-    async def _append_guess(self, draft: Draft, began_s: float) -> Outcome[S, E]:
-        """Append as if the stream had been read at `began_s`, or raise `_UnprovenGuessError` if it must be read."""
-        stream, entry = self._stream, self._entries[self._stream]
-        self._first_reads.note_append()
-        entry.freshness.doubt()  # The entry stays in doubt if the append's outcome is unknown.
-        expected, timeout_s = GuessedVersion(entry.version), self._deadline.request_s()
+    async def _append_guess(self, draft: Draft, began_s: float) -> Outcome[S, E] | StartOver:
+        """Append as if the stream had been read at `began_s`."""
+        entry, deadline = self._borrowed.entries[self._stream], self._request.deadline
+        self._reads.first_reads.note_append()
+        append = StreamAppend(self._stream, entry, verified_s=began_s)
+        append.add(draft, self._key)
+        expected, timeout_s = GuessedVersion(entry.version), deadline.request_s()
         expected.era = entry.freshness.era if entry.version else 0  # An empty stream is the same in every era.
         try:
-            [result] = await self._send([(stream, draft.events, expected)], timeout_s)
+            [result] = await self._borrowed.append(self._runtime, [(self._stream, draft.events, expected)], timeout_s)
+        except CONFLICTS:
+            return START_OVER
         except (OutcomeUnknown, Overloaded, StorageFull, Unavailable) as error:
-            if expected.era in (0, self._runtime.era()) or self._deadline.has_passed:
+            if expected.era in (0, self._runtime.era()) or deadline.has_passed:
                 raise
-            if isinstance(error, OutcomeUnknown):
-                return await self._resend_guess(draft, error)
-            raise _UnprovenGuessError from None
-        # The command is a repetition, and the events of its first outcome may have been erased since.
-        if type(result) is RepeatedResult and self._keys[stream]:
-            raise _UnprovenGuessError
-        if entry.version and may_have_begun_again(began_s):  # The entry stays behind, as in `_append`.
-            return outcome_of_draft(draft, result)
-        entry.freshness.renew_lease(began_s)  # Nothing expires within an era, or before a stream has begun.
-        return self._accept(stream, draft, result, began_s)
+            return await self._resend_guess(append, draft, error) if isinstance(error, OutcomeUnknown) else START_OVER
+        if append.judge(result, began_s) is Verdict.ACCEPTED:
+            entry.freshness.renew_lease(began_s)  # Nothing expires within an era, or before a stream has begun.
+        self._borrowed.finish(append)
+        return outcome_of_draft(draft, result) if append.confirms(self._key) else START_OVER
 
-    async def _resend_guess(self, draft: Draft, unknown: OutcomeUnknown) -> Outcome[S, E]:
+    async def _resend_guess(
+        self, append: StreamAppend[S], draft: Draft, unknown: OutcomeUnknown
+    ) -> Outcome[S, E] | StartOver:
         """Repeat an append that was in doubt when its era ended, if the stream still has the entry's last event.
 
-        Raises `_UnprovenGuessError` only if the first append has certainly not taken effect, because the command then
-        decides again. While that is in doubt, it raises `unknown`.
+        Returns `START_OVER` only if the first append has certainly not taken effect, and raises `unknown` while that is
+        in doubt. The append is not finished, so that the entry of the earlier era stays in doubt.
         """
-        stream, entry = self._stream, self._entries[self._stream]
-        last: list[Event] = []
+        stream, deadline = self._stream, self._request.deadline
         try:
-            timeout_s = self._deadline.request_s()
-            reader = self._runtime.store.read(stream, after=entry.version - 1, limit=1, timeout=timeout_s)
-            await self._runtime.consume(reader, last.append)
-            if [(event.position, event.timestamp) for event in last] != [(entry.position, entry.timestamp)]:
-                raise _UnprovenGuessError  # The entry's last event is lost, and so is any that followed it.
+            if not await self._has_last_event():
+                return START_OVER  # Any event that followed it is lost too.
+            parts, sent_s = [(stream, draft.events, append.expected)], now_s()
             try:
-                [result] = await self._send([(stream, draft.events, entry.version)], self._deadline.request_s())
+                [result] = await self._borrowed.append(self._runtime, parts, deadline.request_s())
             except CONFLICTS:
-                raise _UnprovenGuessError from None
-            if type(result) is not RepeatedResult or not self._keys[stream] or self._request.cause:
+                return START_OVER
+            append.judge(result, sent_s)
+            if append.confirms(self._key) or self._request.cause:  # A reactor does not use the outcome.
                 return outcome_of_draft(draft, result)
-            await self._read([stream])  # An earlier call may have written it, and its state may be erased by now.
-            if self._keys[stream] in self._entries[stream].commands and (outcomes := await self._repeat()):
+            await self._reads.read([stream])
+            is_written = self._key in self._borrowed.entries[stream].commands
+            if is_written and isinstance(outcomes := await self._reads.first_outcomes(), list):
                 return outcomes[0]
         except RewindError as error:
             # This error would say that nothing was written, but the first append is still in doubt.
             raise unknown from error
         raise unknown
 
-    async def _confirm_guess(self, kind: Guess, *, is_slow: bool) -> list[Outcome[S, E]] | None:
-        """End a command that appends nothing, or return None to start over because its guess was wrong."""
-        before = self._extents()
-        # A stream that is not cached probably exists, so the command may yet append.
-        await self._read(self._keys, may_lag=kind is Guess.NEW and self._may_lag())
-        if before != self._extents() or not await self._confirm():
-            if is_slow:
-                self._paused[kind] = RIGHT_GUESSES_MIN
-            return None
-        return [unchanged(self._entries[self._stream])]
-
-    async def _append(self, drafts: dict[str, Draft], *, may_share: bool) -> Result[S, E] | None:
-        if self._append_error and self._deadline.has_passed:
-            raise self._append_error
-        return await super()._append(drafts, may_share=may_share)
+    async def _has_last_event(self) -> bool:
+        """Return whether the stream still has the last event of its entry."""
+        entry, timeout_s = self._borrowed.entries[self._stream], self._request.deadline.request_s()
+        last: list[Event] = []
+        reader = self._runtime.store.read(self._stream, after=entry.version - 1, limit=1, timeout=timeout_s)
+        await self._runtime.consume(reader, last.append)
+        return [(event.position, event.timestamp) for event in last] == [(entry.position, entry.timestamp)]

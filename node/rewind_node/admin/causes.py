@@ -71,7 +71,7 @@ class CauseFinder:
         if row.timestamp >= event.row.timestamp or (is_timers and row.type != "$timers"):
             return {"state": "unknown"}
         other = metadata_of(row.metadata)
-        if is_timers and IMPORT_TIME_KEY not in other:
+        if is_timers and IMPORT_TIME_KEY not in metadata and IMPORT_TIME_KEY not in other:
             return _placed("certain", context, named[0], row)
         fits = correlation_in(metadata) in (None, correlation_in(other))
         return _placed("unsure", context, named[0], row) if fits else {"state": "unknown"}
@@ -90,7 +90,7 @@ class CauseFinder:
             if self._has_failed:
                 raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE)
             _, _, rows = await self._node.ask(FindEvents, *place, 1, True)
-            self._rows[place] = next((row for row in rows if row.version == place[2]), None)
+            self._rows[place] = next((row._replace(data=b"") for row in rows if row.version == place[2]), None)
         return self._rows[place]
 
 

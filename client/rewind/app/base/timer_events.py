@@ -19,7 +19,8 @@ import msgspec
 from rewind.app.base.interrupts import succeeds
 from rewind.app.base.logs import log
 from rewind.errors import InvalidArgument, TooLarge
-from rewind.events import TIMERS_TYPE, Event, NewEvent
+from rewind.events import IMPORT_TIME_KEY, TIMERS_TYPE, Event, NewEvent
+from rewind_cluster.causes import CAUSE_STAMP_KEY
 from rewind_cluster.names import is_printable, shown
 from rewind_cluster.util.formatting import EPOCH, MICROSECOND
 
@@ -118,6 +119,8 @@ def sources_in(
     `identity` is the event's provenance, or else its ID. That is not enough, because a command's ID can be used again.
     """
     identities, metadata = (_dict_or(stored.get(key), {}) for key in (SOURCES_KEY, METADATA_KEY))
+    if IMPORT_TIME_KEY in stored:  # An import renumbers versions, so a repeated cause may now name another event.
+        metadata = {name: _without_stamp(each) for name, each in metadata.items() if isinstance(each, dict)}
     if isinstance(once := stored.get(ONCE_KEY), list):
         inherited = inherited | {ONCE_KEY: once}
     return {
@@ -130,6 +133,10 @@ def sources_in(
         )
         for name, at in timers.items()
     }
+
+
+def _without_stamp(metadata: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in metadata.items() if key != CAUSE_STAMP_KEY}
 
 
 def repeated_sources(

@@ -6,6 +6,7 @@ import msgpack
 import pytest
 from app_examples.domain import CODEC, Added, add, commands_on, ring
 
+from rewind import NewEvent
 from rewind.app import Effects, Reactor, Timer, Timers, settle
 
 AT = datetime(2999, 1, 1, tzinfo=UTC)
@@ -65,3 +66,15 @@ def test_a_timer_has_no_stamp_if_the_event_that_has_set_it_may_be_gone(store, lo
 
     rung = [each[1:] for each in causes(store, "s") if each[0] == "Rang"]
     assert rung == [("s:2", None), ("s:2", None), ("s:4", "timer")]
+
+
+def test_a_timer_has_no_stamp_if_an_import_may_have_renumbered_its_cause(store):
+    for decision in [Added(1)], [Timer("t", AT)], [Timer.keep()]:
+        commands_on(store).execute("s", lambda _, decision=decision: decision)
+    kept, copy = next(store.read("s", reverse=True)), store.with_context(store.create_context("copy").name)
+    copy.append("s", NewEvent(kept.type, kept.data, metadata=kept.metadata | {"time": "2026-01-01T00:00:00Z"}))
+    commands_on(copy).execute("s", lambda _: [Timer("other", AT.replace(year=3000))])  # This is now version 2.
+
+    settle(Timers(commands_on(copy), {"t": ring}, prefix="s"), now=AT)
+
+    assert causes(copy, "s")[-1] == ("Rang", "s:2", None)

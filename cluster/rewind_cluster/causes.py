@@ -8,11 +8,15 @@ same stream, an expired stream begins again at version 1, and an import renumber
 - `timer`, if the cause is the `$timers` event of the same stream that has set the timer. A stream cannot begin again
   while it has a timer, so this needs no timestamp, which the writer may never have read.
 
+A `$timers` event has no `causation_id`, because it comes first in its append, and a program that waits for the answer
+to an event would take it for that. Its stamp is followed by a space and the `STREAM:VERSION` instead.
+
 A context is given by its number, because whoever may read the event need not be allowed to know that context's name.
 """
 
 import re
-from typing import Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 CORRELATION_KEY: Final = "correlation_id"
 CAUSE_KEY: Final = "causation_id"
@@ -27,6 +31,19 @@ _STAMP = re.compile(r"(\d{1,10}):(\d{1,20})", re.ASCII)
 def cause_metadata(context: int, stream: str, version: int, timestamp: int) -> dict[str, str]:
     """Return the metadata that names an event as the cause."""
     return {CAUSE_KEY: f"{stream}:{version}", CAUSE_STAMP_KEY: f"{context}:{timestamp}"}
+
+
+def cause_of_timers(metadata: Mapping[str, Any]) -> dict[str, str]:
+    """Return the metadata of a `$timers` event that names the cause in its command's metadata, if that has a stamp."""
+    place, stamp = metadata.get(CAUSE_KEY), metadata.get(CAUSE_STAMP_KEY)
+    return {CAUSE_STAMP_KEY: f"{stamp} {place}"} if place and stamp else {}
+
+
+def stored_cause(metadata: Mapping[Any, Any]) -> tuple[object, object]:
+    """Return what an event's metadata has as the cause's `STREAM:VERSION`, and as its stamp."""
+    stored = metadata.get(CAUSE_STAMP_KEY)
+    stamp, _, place = stored.partition(" ") if isinstance(stored, str) else (None, "", "")
+    return place or metadata.get(CAUSE_KEY), stamp
 
 
 def parse_place(causation_id: object) -> tuple[str, int] | None:

@@ -20,7 +20,7 @@ from typing import Any
 
 from starlette.exceptions import HTTPException
 
-from rewind_cluster.causes import CAUSE_KEY, CAUSE_STAMP_KEY, TIMER_STAMP, parse_place, parse_stamp
+from rewind_cluster.causes import TIMER_STAMP, parse_place, parse_stamp, stored_cause
 from rewind_cluster.errors import ClusterError
 from rewind_cluster.names import check_stream_name
 from rewind_node.admin.correlation import correlation_in, metadata_of
@@ -48,7 +48,7 @@ class CauseFinder:
     async def fields(self, context: str, event: StreamEvent) -> dict[str, Any]:
         """Return the field `cause` of an event that was read with its metadata, if it names one."""
         metadata = metadata_of(event.row.metadata)
-        if not isinstance(text := metadata.get(CAUSE_KEY), str):
+        if not isinstance(text := stored_cause(metadata)[0], str):
             return {}
         try:
             found = await self._find(context, event, metadata)
@@ -57,8 +57,8 @@ class CauseFinder:
         return {"cause": {"id": text, **found}}
 
     async def _find(self, context: str, event: StreamEvent, metadata: dict[Any, Any]) -> dict[str, Any]:
-        named, stamp = parse_place(metadata[CAUSE_KEY]), metadata.get(CAUSE_STAMP_KEY)
-        if named is None or not _is_stream_name(named[0]):
+        place, stamp = stored_cause(metadata)
+        if (named := parse_place(place)) is None or not _is_stream_name(named[0]):
             return {"state": "unknown"}
         if stamped := parse_stamp(stamp):
             found = await self._find_stamped(*stamped, *named)

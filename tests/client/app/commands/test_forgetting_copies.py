@@ -125,14 +125,3 @@ def test_a_repetition_right_after_another_process_has_forgotten_returns_no_erase
     again = commands.execute("order", lambda _: [Counted()], id="a")
 
     assert (again.is_repeated, again.state) == (True, [Placed("7"), Counted()])
-
-
-def test_a_cause_that_is_declared_personal_is_erased_from_timers_and_no_longer_copied_there(store):
-    careful = commands_on(store, Codec(Placed, tags=TAGS, personal={Placed: {"$metadata.causation_id": "customer"}}))
-    for stream, commands in ("before", commands_on(store)), ("after", careful):
-        commands.start(stream, [Placed("7"), Timer("t", AT)], metadata={"causation_id": "PRIVATE:1"})
-
-    results = careful.forget("customer:7")
-
-    assert {stream: "$timers" in each.matched for stream, each in results.items()} == {"before": True, "after": False}
-    assert not is_left(store)

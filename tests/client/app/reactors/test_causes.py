@@ -4,10 +4,10 @@ from datetime import UTC, datetime
 
 import msgpack
 import pytest
-from app_examples.domain import CODEC, Added, add, commands_on, ring
+from app_examples.domain import CODEC, Added, Rang, add, commands_on, evolve, ring
 
 from rewind import NewEvent
-from rewind.app import Effects, Reactor, Timer, Timers, settle
+from rewind.app import Codec, Commands, Effects, Reactor, Timer, Timers, settle
 
 AT = datetime(2999, 1, 1, tzinfo=UTC)
 
@@ -36,8 +36,22 @@ def test_the_cause_of_a_timer_has_the_cause_of_the_reaction_that_has_set_it(stor
     )
 
     reaction, timer = ("order:1", stamp_of(store, "order")), ("stock:1", "timer")
-    expected = [("$timers", *reaction), ("Added", *reaction), ("$timers", *timer), ("Rang", *timer)]
-    assert causes(store, "stock") == expected
+    assert causes(store, "stock") == [
+        ("$timers", None, f"{reaction[1]} order:1"),  # Who waits for the reaction's answer must not get this event.
+        ("Added", *reaction),
+        ("$timers", None, "timer stock:1"),
+        ("Rang", *timer),
+    ]
+
+
+def test_a_timer_that_is_listed_again_keeps_its_cause_although_causes_are_declared_personal(store):
+    codec = Codec(Added | Rang, tags={"n": "number"}, personal={Added: {"$metadata.causation_id": "n"}})
+    for decision in [Timer("t", AT)], [Timer.keep()]:
+        Commands(store, codec, list, evolve).execute("s", lambda _, decision=decision: decision)
+
+    settle(Timers(Commands(store, codec, list, evolve), {"t": ring}, prefix="s"), now=AT)
+
+    assert causes(store, "s")[-1] == ("Rang", "s:1", "timer")
 
 
 def test_an_effect_stamps_the_context_of_its_cause_unless_its_command_names_another_cause(store):

@@ -4,19 +4,28 @@ Most kinds that move replicas are left to `tox -e chaos`. Mounts and network nam
 `.ci/run` installs. Without them the run leaves out the faults that need them, and says so.
 """
 
+import time
 from pathlib import Path
+from random import Random
 
 import click
 import pytest
 from chaos import report
-from chaos.machines import Scratch, Shape, missing_capabilities
+from chaos.faults.disk_faults import fail_sync
+from chaos.machines import Scratch, Shape, machines, missing_capabilities, start_nodes
 from chaos.plan import KINDS, available, draw_each, scripted
 from chaos.run import play
+from chaos.shims import SLOW_SYNC_MS
+from real_nodes.cluster import WAIT_MAX_S
+from waiting import until
+
+import rewind
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts"), pytest.mark.timeout(400)]
 
 SEED = 11
-SHAPE = Shape(pause_ms=160, deletions=True)  # a quarter of the load of `tox -e chaos`: other tests run beside it
+# It has a quarter of the load of `tox -e chaos`, because other tests run beside it.
+SHAPE = Shape(pause_ms=160, deletions=True, sync_ms=SLOW_SYNC_MS)
 CALLS_MIN = 1000
 
 
@@ -53,3 +62,31 @@ def test_no_node_says_that_all_is_well_while_one_is_unreachable_behind_or_withou
     assert [f"{finding.kind}: {finding.text}" for finding in verdict.findings] == []
     assert verdict.health_checked_s > 0, "the cluster was weak for longer than the delay"
     assert verdict.told.counts["mark ok"] > 0
+
+
+def test_a_node_whose_sync_fails_beside_its_loop_exits_and_comes_back_with_every_event(tmp_path: Path) -> None:
+    shape, versions = Shape(partitions=1, clients=0, sync_ms=SLOW_SYNC_MS), []
+
+    with Scratch(tmp_path) as scratch, machines(SEED, shape, scratch / "run", missing_capabilities(scratch)) as world:
+        cluster = world.cluster
+        start_nodes(world)
+        with rewind.connect(f"rewind://{cluster.servers}", timeout=WAIT_MAX_S) as store:
+
+            def append_and_supervise() -> list[str]:
+                versions.append(store.append("order-1", rewind.NewEvent("Noted", b"")).version)
+                cluster.supervise()
+                return cluster.ends
+
+            fault = fail_sync(world, Random(SEED), 0)
+            next(fault)
+            try:
+                (end,) = until(append_and_supervise)
+            finally:
+                for seconds in fault:
+                    time.sleep(seconds)
+            until(lambda: cluster.supervise() or not any(map(cluster.readiness_problem, cluster.nodes)))
+            stored = [event.version for event in store.read("order-1")]
+
+    assert "journal failed" in end
+    assert cluster.breakdowns == []
+    assert stored == versions == list(range(1, len(versions) + 1))

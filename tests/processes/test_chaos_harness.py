@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 import pytest
-from chaos.clocks import Clock, compile_shim
+from chaos.clocks import Clock
 from chaos.commands import run
 from chaos.disks import LoopDisk, MemoryDisk
 from chaos.machines import Scratch, Shape, missing_capabilities
@@ -18,6 +18,7 @@ from chaos.network import Network
 from chaos.plan import scripted
 from chaos.plants import PLANTS
 from chaos.run import play
+from chaos.shims import compile_shim
 from waiting import until
 
 from rewind_node.tools.local.parent_death import dying_with_this_process
@@ -133,7 +134,7 @@ def test_clocks_go_wrong_while_a_process_runs_and_the_monotonic_one_never_goes_b
     code = "import time\nfor _ in iter(input, 'end'): print(time.time(), time.monotonic(), flush=True)"
     with subprocess.Popen(
         [sys.executable, "-c", code],
-        env=clock.environment(compile_shim(scratch)),
+        env=clock.environment(compile_shim("clock", scratch)),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -172,7 +173,7 @@ def test_waits_take_their_time_though_the_clock_is_far_ahead(scratch: Path) -> N
     code = f"import threading, time\nprint('up', flush=True); input(); {waits}; print('over')"
     with subprocess.Popen(
         [sys.executable, "-c", code],
-        env=clock.environment(compile_shim(scratch)),
+        env=clock.environment(compile_shim("clock", scratch)),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,

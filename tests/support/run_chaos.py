@@ -28,6 +28,7 @@ from chaos.machines import PAUSE_MS, NotServingError, Scratch, Shape, missing_ca
 from chaos.plan import ALL_KINDS, available, draw, draw_each, rolling_upgrade, scripted
 from chaos.plants import PLANTS
 from chaos.run import play
+from chaos.shims import SLOW_SYNC_MS
 from chaos.soak.run import SECONDS_MIN, run_soak
 from chaos.verdict import Verdict
 from click.core import ParameterSource
@@ -38,6 +39,7 @@ RUN_S = 300.0  # of faults: some sixty, and a hundred thousand calls; the verdic
 LARGER_EVERY = 5
 SERVES_S = 5.0
 ZONES = "abc"  # at even seeds
+SLOW_SEEDS = (1, 2)  # modulo 4, so that slow disks come with and without zones
 HUGE = (".img", ".mdb", ".clock", ".so", ".entries")
 
 
@@ -119,8 +121,9 @@ def main(
             spares = int(any(fault.kind.needs is Capability.MOVES for fault in faults))
             zones = "" if seed % 2 else ZONES
             shape = Shape(size, spares, another=another, rolling=rolling, clients_of=clients_of, zones=zones)
+            sync_ms = bug.sync_ms if bug else SLOW_SYNC_MS * (seed % 4 in SLOW_SEEDS)
             deletes = deletions and not (another or clients_of)
-            shape = replace(shape, pause_ms=pause_ms, deletions=deletes, serves_s=SERVES_S)
+            shape = replace(shape, pause_ms=pause_ms, deletions=deletes, serves_s=SERVES_S, sync_ms=sync_ms)
             done.append(_run(seed, faults, shape, place, missing, plant or "", keep))
             if report_file is not None:
                 report.write(report_file, done, missing)

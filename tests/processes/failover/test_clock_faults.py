@@ -7,7 +7,8 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from chaos.clocks import Clock, compile_shim
+from chaos.clocks import Clock
+from chaos.shims import compile_shim
 from raw_protocol.sockets import RawClient
 from real_nodes.cluster import RealCluster
 
@@ -32,7 +33,7 @@ class UnreplicatedCluster(RealCluster):
 @contextmanager
 def with_clocks(directory: Path, *ahead_s: int) -> Iterator[RealCluster]:
     """Run three nodes whose wall clocks are ahead by these times."""
-    shim, clocks = compile_shim(directory), [Clock(directory / f"clock-{number}") for number in range(3)]
+    shim, clocks = compile_shim("clock", directory), [Clock(directory / f"clock-{number}") for number in range(3)]
     with UnreplicatedCluster(directory, nodes=3, partitions=3, port_base=free_port_base(3)) as cluster:
         for node, clock, seconds in zip(cluster.nodes, clocks, ahead_s, strict=True):
             clock.set_wall(seconds)

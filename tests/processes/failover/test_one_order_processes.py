@@ -10,7 +10,8 @@ from datetime import UTC, datetime
 from itertools import count, islice
 
 import pytest
-from chaos.clocks import Clock, compile_shim
+from chaos.clocks import Clock
+from chaos.shims import compile_shim
 from real_nodes.cluster import RealCluster
 from real_nodes.keyed_cluster import command
 from waiting import until
@@ -57,7 +58,7 @@ def test_no_order_is_read_before_its_customer(make_cluster, tmp_path, ahead_s):
     cluster, clock = make_cluster(partitions=6), Clock(tmp_path / "clock")
     clock.set_wall(ahead_s)
     with pytest.MonkeyPatch.context() as patch:
-        for name, value in clock.environment(compile_shim(tmp_path)).items():
+        for name, value in clock.environment(compile_shim("clock", tmp_path)).items():
             patch.setenv(name, value)
         cluster.start_node(cluster.nodes[0])
     cluster.serve()

@@ -12,9 +12,9 @@ import sys
 import time
 from pathlib import Path
 
-from chaos.commands import CommandError, run
+from chaos.commands import CommandError
+from chaos.shims import compile_shim
 
-SOURCE = Path(__file__).with_name("clock_shim.c")
 VERSION = struct.Struct("=q")
 LAYOUT = struct.Struct("=qqqq")
 RIGHT = 1000  # thousandths
@@ -58,13 +58,6 @@ class Clock:
         return {"LD_PRELOAD": str(shim), "CHAOS_CLOCK": str(self.path)}
 
 
-def compile_shim(directory: Path) -> Path:
-    """Compile the library into a directory and return its path."""
-    shim = directory / "clock_shim.so"
-    run("gcc", "-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-o", str(shim), str(SOURCE))
-    return shim
-
-
 def why_unavailable(directory: Path) -> str:
     """Try a clock fault in a directory. Return why it does not work on this machine, or ""."""
     if shutil.which("gcc") is None:
@@ -72,7 +65,7 @@ def why_unavailable(directory: Path) -> str:
     try:
         clock = Clock(directory / "try.clock")
         clock.set_wall(1e6)
-        environment = clock.environment(compile_shim(directory))
+        environment = clock.environment(compile_shim("clock", directory))
     except CommandError as error:
         return str(error)
     asked = [sys.executable, "-I", "-c", "import time; print(time.time())"]

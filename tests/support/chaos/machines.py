@@ -18,6 +18,7 @@ from chaos.fleet import Fleet
 from chaos.network import Network
 from chaos.nodes import ChaosNode, Cluster
 from chaos.plants import PLANTS, program_with
+from chaos.shims import compile_shim, slow_syncs
 from rewind_node.tools.local.demo import free_port_base
 from rewind_node.tools.local.local_cluster import PROGRAM
 
@@ -41,7 +42,7 @@ class Shape:
     `another`: the `rewind-node` of another version, which nodes alternate with ours. `rolling`: all nodes start with
     it. `clients_of`: the checkout of another version, which half of the clients run. `deletions`: see
     `chaos.deletions`. `serves_s`: the time in which the healed cluster must accept writes. The default is for a
-    machine that runs other tests too, where one sync can take seconds.
+    machine that runs other tests too, where one sync can take seconds. `sync_ms` is added to each sync of a node.
     """
 
     nodes: int = 3
@@ -55,6 +56,7 @@ class Shape:
     zones: str = ""
     deletions: bool = False
     serves_s: float = 30.0
+    sync_ms: int = 0
 
 
 def missing_capabilities(directory: Path) -> dict[Capability, str]:
@@ -124,7 +126,8 @@ def _build(
     names = [f"n{number + 1}" for number in range(shape.nodes + shape.spares)]
     clients = [f"c{number + 1}" for number in range(shape.clients)]
     net = None if Capability.NAMESPACES in missing else stack.enter_context(Network([*names, *clients]))
-    shim = None if Capability.SHIM in missing else clocks.compile_shim(directory)
+    shim = None if Capability.SHIM in missing else compile_shim("clock", directory)
+    slow = slow_syncs(directory, shape.sync_ms) if shim and shape.sync_ms else {}
     base = PORT if net is not None else free_port_base(len(names))
     random = Random(f"disks/{seed}")
     initial = names[: shape.nodes]
@@ -139,6 +142,7 @@ def _build(
         clock = None if shim is None else Clock(directory / f"{name}.clock")
         host = "127.0.0.1" if net is None else net.address(name)
         nodes.append(ChaosNode(name, port, path, host=host, disk=disk, clock=clock, spare=name not in initial))
+        nodes[-1].slow_syncs = slow
         nodes[-1].zone = shape.zones[number % len(shape.zones)] if shape.zones else ""
     in_clients = bool(bug) and PLANTS[bug].in_clients
     in_nodes = "" if in_clients else bug

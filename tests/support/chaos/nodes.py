@@ -58,6 +58,7 @@ class ChaosNode(LocalNode):
     held: int = 0
     disk: PlainDisk = field(default_factory=lambda: PlainDisk(Path()))
     clock: Clock | None = None
+    slow_syncs: dict[str, str] = field(default_factory=dict)  # the variables of `shims.slow_syncs`, or none
     excuses: set[int] = field(default_factory=set)
     ended_s: float | None = None  # when the harness noticed that it had exited by itself
     stopped: int = 0  # by how many faults it is stopped with SIGSTOP
@@ -179,8 +180,9 @@ class Cluster:
         """Start a node; its output goes to its log file."""
         environment = {name: value for name, value in os.environ.items() if not name.startswith("REWIND_")}
         environment["PYTHONFAULTHANDLER"] = "1"  # a crash leaves a traceback in the log
-        if node.clock is not None and self._shim is not None:
-            environment |= node.clock.environment(self._shim)
+        clock = {} if node.clock is None or self._shim is None else node.clock.environment(self._shim)
+        if shims := [each["LD_PRELOAD"] for each in (clock, node.slow_syncs) if each]:
+            environment |= clock | node.slow_syncs | {"LD_PRELOAD": ":".join(shims)}
         command = [
             "/usr/bin/prlimit",
             f"--nofile={DESCRIPTORS}",

@@ -9,7 +9,8 @@ catch up by the end.
 import shutil
 import subprocess
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from pathlib import Path
 from random import Random
 from signal import SIGKILL, SIGTERM
 
@@ -18,6 +19,7 @@ from chaos.faults.kinds import Capability, Course, Kind, World, names
 from chaos.nodes import DISK_EXIT_CODES, ChaosNode
 from chaos.workload_data import MARKER
 from rewind_node.storage.base.disk_reserve import DISK_RESERVE_BYTES_MIN, DISK_RESERVE_SHARE
+from rewind_node.storage.engine.syncer import SYNCER_THREAD
 from rewind_node.tools.local.parent_death import dying_with_this_process
 
 POLL_S = 0.1
@@ -121,7 +123,18 @@ def freeze(world: World, random: Random, seconds: float) -> Course:
 # Syncs, by strace, which is attached to the node while the fault lasts.
 
 
-def _inject(world: World, nodes: list[ChaosNode], seconds: float, injected: str, excuses: frozenset[int]) -> Course:
+def _traced(pid: int, thread: str) -> list[str]:
+    """Return the options of strace for one thread of a process, or for all if none has that name."""
+    with suppress(OSError):  # The process or a thread has just ended.
+        for task in Path(f"/proc/{pid}/task").iterdir():
+            if (task / "comm").read_text().strip() == thread:
+                return ["-p", task.name]
+    return ["-f", "-p", str(pid)]
+
+
+def _inject(
+    world: World, nodes: list[ChaosNode], seconds: float, injected: str, excuses: frozenset[int], thread: str = ""
+) -> Course:
     running = [node for node in nodes if node.running]
     world.note(f"fdatasync of {names(running) or 'no node, because none is running'}: {injected}")
     with ExitStack() as stack:
@@ -129,7 +142,14 @@ def _inject(world: World, nodes: list[ChaosNode], seconds: float, injected: str,
         for node in running:
             assert node.process is not None
             node.excuses |= excuses
-            command = ["/usr/bin/strace", "-f", "-p", str(node.process.pid), "-o", "/dev/null", "-e", "trace=fdatasync"]
+            command = [
+                "/usr/bin/strace",
+                *_traced(node.process.pid, thread),
+                "-o",
+                "/dev/null",
+                "-e",
+                "trace=fdatasync",
+            ]
             command = dying_with_this_process([*command, "-e", f"inject=fdatasync:{injected}"])
             tracers.append(stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL)))
         yield seconds
@@ -142,10 +162,10 @@ def _inject(world: World, nodes: list[ChaosNode], seconds: float, injected: str,
 
 
 def fail_sync(world: World, random: Random, seconds: float) -> Course:
-    """Make one sync fail, after which the disk cannot be trusted."""
-    yield from _inject(
-        world, world.pick(random), seconds, f"error=EIO:when={random.randint(*NTH_SYNC)}", DISK_EXIT_CODES
-    )
+    """Make one sync fail, after which the disk cannot be trusted. On a slow disk it is one beside the loop."""
+    nodes, injected = world.pick(random), f"error=EIO:when={random.randint(*NTH_SYNC)}"
+    thread = SYNCER_THREAD if any(node.slow_syncs for node in nodes) else ""
+    yield from _inject(world, nodes, seconds, injected, DISK_EXIT_CODES, thread)
 
 
 def delay_sync(world: World, random: Random, seconds: float) -> Course:

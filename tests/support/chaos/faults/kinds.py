@@ -23,7 +23,7 @@ class Capability(StrEnum):
     NAMESPACES = "network namespaces"
     LOOP_DISK = "loop-mounted ext4"
     MOUNT = "mounted tmpfs"
-    SHIM = "preloaded clock"
+    SHIM = "preloaded libraries"
     STRACE = "strace"
     MOVES = "replicas that move"
 

@@ -51,9 +51,10 @@ CLIENTS = {
     "gateway": _total(PROCESS, *[STORE] * 3, SOCKET, *[SOCKET] * 2 * REQUESTS),  # its own, the bank's, and heartbeats
     "backup": _total(PROCESS, STORE),
 }
+SYNCER = Held(descriptors=4, threads=1)  # It has two pipes.
 STORES = 17  # of the clients above and the harness
 # A node has links to and from each peer. A store may have connected again before its old connection is found dead.
-NODE = _total(PROCESS, Held(24, 4, 6), *[Held(8, 4, 4)] * (NODES - 1), *[SOCKET] * 2 * STORES)
+NODE = _total(PROCESS, SYNCER, Held(24, 4, 6), *[Held(8, 4, 4)] * (NODES - 1), *[SOCKET] * 2 * STORES)
 HTTP_PROCESS = _total(PROCESS, *[SOCKET] * 8)  # its listener, its channel to the node, and the harness's requests
 
 

@@ -14,7 +14,7 @@ import pytest
 from chaos.plants import NODE_PROGRAM
 from long_runs import scaled
 from node_storage.searching import files_with
-from power_cuts.recording_disk import recording_disk
+from power_cuts.recording_disk import SYNC_S, recording_disk
 from power_cuts.states import LOSSES, ONLY_SYNCED, Files
 from power_cuts.trial import Trial, labels_in
 from real_nodes.cluster import WAIT_MAX_S
@@ -34,11 +34,14 @@ pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts")]
 
 NAME = b"a name to erase"
 BEYOND_JOURNAL = (300_000,)  # LMDB commits such an event itself, and the journal begins its next generation.
+CALLERS = 4
+# An answer that is one sync early comes before that sync's end even on a busy machine, and the loop goes on during it.
+on_slow_disks = pytest.mark.parametrize("trial", [0.04], indirect=True, ids=["slow disks"])
 
 
 @pytest.fixture
-def trial(tmp_path, mount):
-    with recording_disk(tmp_path) as disk:
+def trial(request, tmp_path, mount):
+    with recording_disk(tmp_path, getattr(request, "param", SYNC_S)) as disk:
         yield Trial(disk, mount(tmp_path / "scratch", 512 << 20), seed=scaled(1))
 
 
@@ -99,6 +102,27 @@ def test_a_journal_that_is_not_synced_is_found_to_lose_events(trial):
 
     with pytest.raises(AssertionError, match="acknowledged events are not on a majority"):
         [trial.check_logs(cut) for cut in trial.cuts()]
+
+
+def cut_power_during_syncs(trial, program):
+    """Append from several threads, and cut the power of all nodes between answers and the ends of the next syncs."""
+    with trial.nodes(trial.disk.path, 3, program) as nodes, ThreadPoolExecutor(CALLERS) as pool:
+        list(pool.map(partial(trial.append, nodes.serve()), [scaled(10)] * CALLERS))
+        nodes.kill_all()
+    for cut in trial.cuts_after_acknowledgements(scaled(10)):
+        trial.check_logs(cut, 3)
+
+
+@on_slow_disks
+def test_three_nodes_acknowledge_nothing_that_was_written_during_a_sync_before_the_next_has_ended(trial):
+    cut_power_during_syncs(trial, PROGRAM)
+
+
+@on_slow_disks
+@pytest.mark.tooling
+def test_an_acknowledgement_by_an_earlier_sync_is_found_to_lose_events(trial):
+    with pytest.raises(AssertionError, match="acknowledged events are not on a majority"):
+        cut_power_during_syncs(trial, [*NODE_PROGRAM, "acknowledged by an earlier sync", ""])
 
 
 def test_nothing_is_lost_when_the_journal_is_cleared_after_its_last_generation(trial):

@@ -69,7 +69,7 @@ class RecordingDisk:
 
 
 @contextmanager
-def recording_disk(folder: Path) -> Iterator[RecordingDisk]:
+def recording_disk(folder: Path, sync_s: float = SYNC_S) -> Iterator[RecordingDisk]:
     """Mount an empty file system below a folder."""
     disk = RecordingDisk(folder / "disk", folder / "record")
     disk.path.mkdir()
@@ -77,7 +77,7 @@ def recording_disk(folder: Path) -> Iterator[RecordingDisk]:
         options = f"fd={device.fileno()},rootmode={stat.S_IFDIR:o},user_id=0,group_id=0".encode()
         if ctypes.CDLL(None, use_errno=True).mount(b"recording-disk", bytes(disk.path), b"fuse", 0, options):
             raise OSError(ctypes.get_errno(), f"cannot mount FUSE: {os.strerror(ctypes.get_errno())}")
-        server = subprocess.Popen([sys.executable, "-P", __file__], stdin=device, stdout=record)
+        server = subprocess.Popen([sys.executable, "-P", __file__, str(sync_s)], stdin=device, stdout=record)
     try:
         yield disk
     finally:
@@ -108,7 +108,7 @@ class _Server:
         self._record = record
         self._contents: dict[int, Any] = {ROOT: {}}
 
-    def run(self) -> None:
+    def run(self, sync_s: float) -> None:
         syncs: deque[tuple[float, int, int]] = deque()
         while True:
             while syncs and syncs[0][0] <= time.monotonic():
@@ -120,7 +120,7 @@ class _Server:
             message = os.read(self._device, TRANSFER_BYTES_MAX + 4096)
             code, request, inode = unpack_from("<4xIQQ", message)
             if code in SYNCS:
-                syncs.append((time.monotonic() + SYNC_S, request, inode))
+                syncs.append((time.monotonic() + sync_s, request, inode))
             elif code in OPERATIONS:
                 try:
                     self._reply(request, getattr(self, f"_{OPERATIONS[code]}")(inode, message[HEADER_BYTES:]) or b"")
@@ -233,4 +233,4 @@ def _names(body: bytes) -> list[str]:
 
 
 if __name__ == "__main__":
-    _Server(sys.stdin.fileno(), sys.stdout.buffer).run()
+    _Server(sys.stdin.fileno(), sys.stdout.buffer).run(float(sys.argv[1]))

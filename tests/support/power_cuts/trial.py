@@ -3,6 +3,7 @@
 Each event has a unique *label* in its data, by which it is found in logs and files.
 """
 
+import itertools
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -48,6 +49,7 @@ class Trial:
         self.scratch = scratch
         self.random = Random(seed)
         self.acknowledged: dict[bytes, int] = {}
+        self._numbers = itertools.count()
         self._port_base = free_port_base(3)
 
     def nodes(self, data: Path, count: int = 1, program: Sequence[str] = PROGRAM) -> Nodes:
@@ -58,7 +60,7 @@ class Trial:
         """Append events one after another, each of one of some sizes. Only text can be compressed."""
         with rewind.connect(nodes.url, timeout=WAIT_MAX_S) as store:
             for _ in range(count):
-                label = b"<<%d>>" % len(self.acknowledged)
+                label = b"<<%d>>" % next(self._numbers)
                 filling = self.random.randbytes(self.random.choice(sizes))
                 data = label + (filling.translate(b"acgt" * 64) if is_text else filling)
                 store.append(f"order-{self.random.randrange(20)}", rewind.NewEvent("Noted", data))
@@ -71,6 +73,15 @@ class Trial:
     def cuts(self, since: int = 0) -> Iterator[Cut]:
         """Yield a sample of the cuts from a moment on, with one of each kind."""
         return cuts(self.disk, self.random, SHARE, since)
+
+    def cuts_after_acknowledgements(self, count: int) -> Iterator[Cut]:
+        """Yield the cuts just before the first sync that ends after an acknowledgement, for a sample of those."""
+        moments = sorted(set(self.acknowledged.values()))
+        waiting = sorted(self.random.sample(moments, min(count, len(moments))))
+        for cut in cuts(self.disk, self.random, 1, waiting[0]):
+            if waiting and waiting[0] <= cut.moment:
+                waiting = [moment for moment in waiting if moment > cut.moment]
+                yield cut
 
     @contextmanager
     def after(self, cut: Cut, loss: Loss | None = None, only: str | None = None) -> Iterator[Path]:

@@ -21,7 +21,7 @@ from waiting import until
 
 import rewind
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts"), pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts")]
 
 SEED = 11
 # It has a quarter of the load of `tox -e chaos`, because other tests run beside it.

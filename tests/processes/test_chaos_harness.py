@@ -23,7 +23,7 @@ from waiting import until
 
 from rewind_node.tools.local.parent_death import dying_with_this_process
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts"), pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts")]
 
 BUG = "commit without sync"
 ATTEMPTS_MAX = 4

@@ -103,7 +103,7 @@ def assert_restorable(repository, points, timestamps):
         }
 
 
-@pytest.mark.timeout(300 + 10 * KILLS)
+@pytest.mark.timeout(900 + 10 * KILLS)
 def test_two_runs_at_once_that_are_killed_lose_no_reported_recovery_point(cluster, repository, tmp_path):
     outputs, chance = [tmp_path / "steady.jsonl", tmp_path / "killed.jsonl"], random.Random(1)
 

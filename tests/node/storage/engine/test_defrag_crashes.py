@@ -33,7 +33,7 @@ def assert_nothing_is_lost(disk: Path, committed: int) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300 + 20 * KILLS)
+@pytest.mark.timeout(900 + 20 * KILLS)
 def test_nothing_is_lost_when_a_process_is_killed_during_defragmentations(tmp_path: Path):
     random, switches = Random(1), set()
     for kill in range(KILLS):

@@ -48,8 +48,9 @@ def test_a_timer_that_is_listed_again_keeps_its_cause_although_causes_are_declar
     codec = Codec(Added | Rang, tags={"n": "number"}, personal={Added: {"$metadata.causation_id": "n"}})
     for decision in [Timer("t", AT)], [Timer.keep()]:
         Commands(store, codec, list, evolve).execute("s", lambda _, decision=decision: decision)
+    store.truncate_stream("s", 2, force=True)
 
-    settle(Timers(Commands(store, codec, list, evolve), {"t": ring}, prefix="s"), now=AT)
+    settle(Timers(Commands(store, codec, list, evolve, partial=True), {"t": ring}, prefix="s"), now=AT)
 
     assert causes(store, "s")[-1] == ("Rang", "s:1", "timer")
 

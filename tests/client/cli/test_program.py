@@ -218,7 +218,11 @@ def test_an_export_imports_to_the_same_events(run: Run, tmp_path: Path) -> None:
     copied = run("--context", "copy", "--json", "import", "-", stdin=exported)
 
     assert summary(copied)["appended"] == 401
-    assert run("--context", "copy", "export").stdout == exported
+    original, copy = (  # An import keeps the order only within each stream.
+        sorted(text.splitlines(), key=lambda line: json.loads(line)["stream"])
+        for text in (exported, run("--context", "copy", "export").stdout)
+    )
+    assert copy == original
 
 
 @pytest.mark.usefixtures("real_node")

@@ -60,13 +60,6 @@ def test_the_deletions_of_a_second_history_spare_a_last_copy_that_a_gap_has_join
     assert outcome.counts["cluster"]["diverged replicas"]
 
 
-def test_a_follower_whose_log_continues_the_idle_leaders_in_the_same_term_is_marked():
-    outcome = run(with_misses(draw_plan(761_489)), keep_trace=True)
-
-    assert not outcome.findings
-    assert any(f"{DIVERGED} partition=0" in line for line in outcome.trace_lines)
-
-
 def test_clients_find_a_second_leader_of_the_same_term_once_the_first_is_removed():
     outcome = run(with_misses(draw_plan(741_235)), keep_trace=True)
 

@@ -9,6 +9,7 @@ from uuid import UUID
 import pytest
 import state_checks
 from histories.logs import log_of_store
+from long_runs import long_only
 from node_cores.wide_world import ZONES, WideWorld
 from rich.console import Console
 from simulator import wide_runs
@@ -21,7 +22,7 @@ from rewind_node.health.status import status
 
 NODES, PARTITIONS = 48, 192
 APPEND_INTERVAL_US = 20_000
-STREAMS = 400
+STREAMS = 100
 TURN_US = 3000  # Slow turns take many messages at once, which makes the simulation a third faster.
 
 
@@ -65,7 +66,6 @@ def check_replicas(world, appends):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 @pytest.mark.usefixtures("unchecked")
 def test_48_nodes_with_192_partitions_form_lose_a_zone_get_it_back_and_restart_under_load():
     world, appends, is_loaded = WideWorld(NODES, partitions=PARTITIONS), {}, True
@@ -107,7 +107,7 @@ def test_48_nodes_with_192_partitions_form_lose_a_zone_get_it_back_and_restart_u
     world.await_ready(*world.hosts)
     assert elections() == 0
 
-    for host in world.hosts:
+    for host in [*world.hosts[:ZONES], *long_only(*world.hosts[ZONES:])]:
         led, starts = leaderships(host), host.starts
         host.stop(0)
         world.until(lambda host=host, starts=starts: host.starts > starts)

@@ -9,7 +9,7 @@ import threading
 from contextlib import AsyncExitStack, ExitStack, closing, contextmanager
 from datetime import timedelta
 from functools import partial
-from itertools import count
+from itertools import count, product
 from urllib.parse import parse_qsl, urlsplit
 
 import django
@@ -19,6 +19,7 @@ import sqlalchemy
 from app_examples.domain import CODEC, WAIT_S, append, refuse, stored
 from django.conf import settings
 from django.db import connections
+from long_runs import long_only
 from manual import block
 from postgresql import postgresql_server
 from psycopg_pool import AsyncConnectionPool, ConnectionPool
@@ -309,10 +310,17 @@ def test_each_event_takes_effect_once_in_memory(store, app, streams, way):
         assert sorted(model) == stored(store)
 
 
+def combinations():
+    """Return every pair of a route, a driver and a way in half of all their combinations. A long run has the others."""
+    axes = map(enumerate, (("direct", "pgbouncer"), ON_POSTGRESQL, ("apply", "apply_many", "parallel")))
+    halves = [], []
+    for places, case in (zip(*each, strict=True) for each in product(*axes)):
+        halves[sum(places) % 2].append(case)
+    return [*halves[0], *long_only(*halves[1])]
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["apply", "apply_many", "parallel"])
-@pytest.mark.parametrize("driver", ON_POSTGRESQL)
-@pytest.mark.parametrize("route", ["direct", "pgbouncer"])
+@pytest.mark.parametrize(("route", "driver", "way"), combinations())
 def test_each_event_takes_effect_once_in_postgresql(store, app, streams, database, admin, caplog, driver, way):
     app.open(driver, database)
     rows, (one, other) = partial(rows_in, admin), streams

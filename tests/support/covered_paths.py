@@ -45,9 +45,20 @@ TESTS = {  # These are files or folders of the tiers `slow` and `root`.
         "cluster/rewind_cluster/fast",
         "node/rewind_node/storage/engine/lmdb_reader.py",
     ),
+    "tests/node/storage/index": ("node/rewind_node/storage/index", "cluster/rewind_cluster/fast"),
     "tests/platforms": SYSTEM,
     "tests/processes/clients/test_eventsourcing_processes.py": EVENTSOURCING,
+    "tests/processes/clients/test_many_callers.py": ("client/rewind/engine",),
     "tests/processes/clients/test_locust.py": ("tests/load",),
+    **dict.fromkeys(
+        (f"tests/processes/keys/test_{name}.py" for name in ("changing_keys", "reconnection_storm", "wire_encryption")),
+        (
+            "client/rewind/core/pool",
+            "cluster/rewind_cluster/access",
+            "node/rewind_node/keys",
+            "node/rewind_node/*/key*",
+        ),
+    ),
     "tests/processes/measuring/test_bench_processes.py": BENCH,
     "tests/processes/network": (
         *("node/rewind_node/network", "node/rewind_node/formation/handshake.py", "node/rewind_node/admin/*.py"),
@@ -57,6 +68,10 @@ TESTS = {  # These are files or folders of the tiers `slow` and `root`.
             "cluster/rewind_cluster/access",
             "cluster/rewind_cluster/util",
         ),
+    ),
+    **dict.fromkeys(
+        (str(file.relative_to(ROOT)) for file in ROOT.glob("tests/simulation/test_checker*.py")),
+        ("tests/support/histories",),
     ),
     "tests/simulation/test_lead_label_runs.py": PLACEMENT,
     "tests/simulation/test_wide_cluster.py": (*PLACEMENT, "cluster/rewind_cluster/raft", "node/rewind_node/network"),

@@ -18,6 +18,7 @@ import structlog
 from covered_paths import is_unchanged
 from fork_server import forked_programs
 from hypothesis import settings
+from long_runs import IS_LONG
 from tiers import QUICK_TIER, Share, share_of, tier_of
 
 from rewind_cluster import fast
@@ -132,6 +133,7 @@ def pytest_itemcollected(item: pytest.Function) -> None:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """In parallel runs, keep tests that share a module fixture on one worker, and interleave the rest."""
+    items[:] = [item for item in items if IS_LONG or not item.get_closest_marker("long_only")]
     if config.getoption("changed"):
         items[:] = [item for item in items if tier_of(item) == "quick" or not is_unchanged(item.path)]
     if (listing := config.getoption("listing")) and os.environ.get("PYTEST_XDIST_WORKER", "gw0") == "gw0":

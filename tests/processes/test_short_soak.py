@@ -13,7 +13,7 @@ from chaos.soak.run import SECONDS_MIN
 
 from rewind_node.tools.local.parent_death import dying_with_this_process
 
-pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts"), pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("mounts"), pytest.mark.long_only]
 
 
 def test_an_ordinary_day_keeps_every_invariant_and_every_bound(tmp_path):

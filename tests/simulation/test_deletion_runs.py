@@ -146,10 +146,12 @@ ONCE_FAILED = {
 
 
 @pytest.mark.parametrize("name", ONCE_FAILED)
+@pytest.mark.long_only
 def test_a_seed_that_once_failed_is_clean(name: str) -> None:
     assert not run(draw_plan(ONCE_FAILED[name])).findings
 
 
+@pytest.mark.long_only
 def test_a_node_may_find_corruption_in_the_last_checkpoint_before_it_exits() -> None:
     assert not run_seed(2_533_409).violations
 
@@ -507,6 +509,7 @@ def test_the_search_for_deleted_bytes_finds_each_part_of_an_event(part: str) -> 
     assert not find_remains(b"cart-1 Added", [event], UncompactedLogs())
 
 
+@pytest.mark.long_only
 def test_a_disk_with_a_lost_vote_is_replaced_once_the_scrub_has_repaired_another() -> None:
     plan = draw_plan(4_058_305)
     assert {"flip-state", "flip-record"} <= {fault.kind for fault in plan.faults}

@@ -75,6 +75,7 @@ def test_streams_in_the_wrong_child_are_found(monkeypatch: pytest.MonkeyPatch) -
     assert any("Traceback" not in finding.text for finding in outcome.findings)
 
 
+@pytest.mark.long_only
 def test_a_recovered_partition_makes_progress_although_its_majority_needs_a_slow_link() -> None:
     plan = draw_plan(3_820_011)
     assert [fault.kind for fault in plan.faults][-2:] == ["long-delayed-link", "node-stays-down"]
@@ -82,6 +83,7 @@ def test_a_recovered_partition_makes_progress_although_its_majority_needs_a_slow
     assert not run(plan).findings
 
 
+@pytest.mark.long_only
 def test_a_node_of_a_recovered_cluster_is_distant_from_its_start_and_is_not_called_slow() -> None:
     plan = draw_plan(1_058_323)
     assert {"lost-majority", "distant-node"} <= {fault.kind for fault in plan.faults}
@@ -89,6 +91,7 @@ def test_a_node_of_a_recovered_cluster_is_distant_from_its_start_and_is_not_call
     assert not run(plan).findings
 
 
+@pytest.mark.long_only
 def test_the_only_survivor_hands_its_work_over_although_its_slow_disk_delays_the_copies() -> None:
     plan = draw_plan(1_058_331)
     assert {"lost-majority", "degraded-disk"} <= {fault.kind for fault in plan.faults}

@@ -144,22 +144,26 @@ def test_the_operator_starts_another_node_if_too_few_are_left_to_remove_a_dead_o
     assert {dead.node_id, leaving.node_id} <= elastic.newest_map(world).removed.keys()
 
 
+@pytest.mark.long_only
 def test_a_new_disk_is_not_ready_while_the_old_one_still_votes_beside_it():
     """The old disk is back in another machine, and the new one has got its replica from a third node."""
     assert not run_seed(700_354).violations
 
 
+@pytest.mark.long_only
 def test_a_recovered_node_drops_a_log_that_is_not_in_the_page_cache():
     """It waited for the disk within one turn, and so for ever."""
     assert not run_seed(4_500_089).violations
 
 
+@pytest.mark.long_only
 def test_a_nack_replaces_a_postponement_that_was_not_reported_yet():
     """The event came again within one period of reports, and the checker demanded a report of both outcomes."""
     assert not run_seed(300_239).violations
 
 
 @pytest.mark.slow
+@pytest.mark.long_only
 def test_a_node_whose_partition_0_cannot_be_repaired_gets_a_new_disk_after_other_replicas_have_moved():
     """The simulated operator waited for ever for the majority of a joint membership that had long ended."""
     assert not run_seed(25_044).violations

@@ -69,6 +69,7 @@ def test_every_kind_of_operation_is_drawn():
     assert set(drawn) == {*KINDS, *GROUP_KINDS, *ORDER_KINDS, *others}
 
 
+@pytest.mark.tooling
 def test_all_that_was_planned_is_done_and_recorded(outcome):
     planned = {each.number: each for each in outcome.plan.operations if is_recorded(each)}
 
@@ -78,6 +79,7 @@ def test_all_that_was_planned_is_done_and_recorded(outcome):
         assert recorded[number] >= operation.arguments.get("appends", 1)
 
 
+@pytest.mark.tooling
 def test_operations_are_done_when_they_are_due_unless_their_client_is_down(outcome):
     late = [
         append
@@ -88,6 +90,7 @@ def test_operations_are_done_when_they_are_due_unless_their_client_is_down(outco
     assert len(late) < len(outcome.history.appends) / 20
 
 
+@pytest.mark.tooling
 def test_the_history_knows_every_outcome_and_both_contexts(outcome):
     answers = Counter(append.outcome for append in outcome.history.appends)
 
@@ -117,6 +120,7 @@ def test_an_append_of_unknown_outcome_is_made_again_with_the_same_ids_and_expect
     assert all(set(answers[:-1]) == {Answer.UNKNOWN} for answers in again)
 
 
+@pytest.mark.tooling
 def test_some_reads_go_to_a_leader_that_was_deposed_and_get_no_answer(outcome):
     assert outcome.counts["operations"]["pinned unanswered"] > 0
     assert outcome.counts["operations"]["pinned ok"] > 0
@@ -133,6 +137,7 @@ def test_in_every_plan_somebody_subscribes_to_all_of_both_contexts_until_the_end
         assert sorted(to_the_end) == ["default", "ordered"]
 
 
+@pytest.mark.tooling
 def test_subscriptions_begin_everywhere_with_filters_and_without_and_go_on_from_what_was_kept(outcome):
     planned = {tag: operation.arguments for tag, operation in outcome.records.operations.items()}
     scans = [scan for scan in outcome.history.scans if planned[scan.client, scan.number].get("lives")]
@@ -146,6 +151,7 @@ def test_subscriptions_begin_everywhere_with_filters_and_without_and_go_on_from_
     assert sum(len(scan.events) for scan in scans) > 100
 
 
+@pytest.mark.tooling
 def test_a_subscription_goes_on_when_its_machine_was_started_again(outcome):
     lives: dict[int, set[int]] = {}
     for scan in outcome.history.scans:
@@ -156,6 +162,7 @@ def test_a_subscription_goes_on_when_its_machine_was_started_again(outcome):
     assert any(len(clients) > 1 for clients in lives.values())
 
 
+@pytest.mark.tooling
 def test_whole_contexts_are_read_in_both_directions_of_any_replica_and_linearizably(outcome):
     planned = {tag: operation.kind for tag, operation in outcome.records.operations.items()}
 
@@ -168,6 +175,7 @@ def test_whole_contexts_are_read_in_both_directions_of_any_replica_and_lineariza
     assert any(scan.after and scan.events for scan in scans)
 
 
+@pytest.mark.tooling
 def test_a_client_that_is_started_again_is_another_one_of_the_history(outcome):
     restarts = sum(operation.kind == "restart" for operation in outcome.plan.operations)
 
@@ -210,6 +218,7 @@ def test_all_members_of_a_group_want_the_same_and_one_of_them_stays_to_the_end()
             assert [None] in [each["lives"] for each in members]
 
 
+@pytest.mark.tooling
 def test_members_come_and_go_and_take_over_what_others_have_failed_at(of_groups):
     members = of_groups.history.members
     handed = [each for done in members for each in done.handed]
@@ -221,6 +230,7 @@ def test_members_come_and_go_and_take_over_what_others_have_failed_at(of_groups)
     assert {each.attempt for each in handed} >= {1, 2, 3}
 
 
+@pytest.mark.tooling
 def test_what_members_and_operators_send_is_recorded_from_the_wire(of_groups):
     requests = of_groups.history.group_requests
 

@@ -24,14 +24,21 @@ EVENTS = 300
 # And the process that first gets the task of one order is killed.
 LIMITED = f"""
 import os
+import threading
 
 from billiard.util import set_pdeathsig
 from celery.exceptions import SoftTimeLimitExceeded
 from celery.signals import task_prerun, worker_process_init
+from kombu.transport.sqlalchemy import Channel
+
+# With an SQL broker, a thread of Celery puts a killed process's task back through the main thread's session. That ends
+# Celery if the main thread is polling then. So each thread gets its own.
+session_of = cache(lambda channel, thread: channel._open()[1]())
+Channel.session = property(lambda channel: session_of(channel, threading.get_ident()))
 
 
-# With an SQL broker, a thread of Celery forks the killed process's replacement, and Linux kills that when the thread
-# ends. If it holds the lock of Celery's queue then, the shutdown hangs, with or without Rewind.
+# Another thread forks the killed process's replacement, and Linux kills that when the thread ends.
+# If it holds the lock of Celery's queue then, the shutdown hangs, with or without Rewind.
 @worker_process_init.connect
 def outlive_the_forking_thread(**_):
     set_pdeathsig(0)

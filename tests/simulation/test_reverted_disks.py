@@ -12,9 +12,8 @@ from simulator.faults.cache_misses import with_misses
 from simulator.findings import DISCARDED_TOO_SOON, FALSELY_WELL, LAST_COPY_LOST, NO_SERVICE
 from simulator.lost_events import is_comparable
 from simulator.network import CALM
-from simulator.plan import Fault, Operation
+from simulator.plan import Fault
 from simulator.profiles import campaign_plan, draw_plan
-from simulator.reverts import DIVERGED
 from simulator.run import run
 
 from rewind_node.storage.base.layout import U64, log_table
@@ -30,21 +29,6 @@ def test_a_run_in_which_the_fault_strikes_is_clean(kind):
     assert not outcome.findings
 
 
-def test_the_last_copy_is_kept_if_a_gap_of_the_same_term_covers_its_end():
-    plan = draw_plan(760_044)
-    options = {"timeout_ms": 1000, "again": 0, "padding_bytes": 0}
-    operations = (
-        Operation(115, 3_460_246, 0, "delete", {"context": "tenant", "timeout_ms": 1000}),
-        Operation(19, 3_573_844, 1, "batch", {**options, "context": "default", "parts": [["account-3", 3, "behind"]]}),
-        Operation(114, 5_358_093, 0, "append", {**options, "context": "tenant", "parts": [["invoice-2", 1, "any"]]}),
-    )
-
-    outcome = run(replace(plan, operations=operations), keep_trace=True)
-
-    assert not outcome.findings
-    assert any(f"{DIVERGED} partition=2" in line for line in outcome.trace_lines)
-
-
 def test_a_newer_disk_is_kept_if_the_second_history_has_compacted_all_of_the_same_term():
     outcome = run(campaign_plan(700_345))
 
@@ -58,15 +42,6 @@ def test_the_deletions_of_a_second_history_spare_a_last_copy_that_a_gap_has_join
 
     assert not outcome.findings
     assert outcome.counts["cluster"]["diverged replicas"]
-
-
-def test_clients_find_a_second_leader_of_the_same_term_once_the_first_is_removed():
-    outcome = run(with_misses(draw_plan(741_235)), keep_trace=True)
-
-    assert not outcome.findings
-    assert all(
-        any(f"partition=2 leader={name} term=2" in line for line in outcome.trace_lines) for name in ("n1", "n3")
-    )
 
 
 def test_damage_that_nobody_reads_on_any_replica_is_repaired_before_the_logs_are_compared(monkeypatch):

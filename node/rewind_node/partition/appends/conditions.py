@@ -31,7 +31,7 @@ from rewind_node.partition.applied.applying import EventIndex
 from rewind_node.partition.applied.mismatch import Mismatch
 from rewind_node.partition.reads.range_reader import Limits, Range, RangeReader
 from rewind_node.partition.reads.selection import Selection
-from rewind_node.partition.reads.stream_reader import OtherTagsError
+from rewind_node.partition.reads.stream_reader import OtherTagsError, deduplicated_answer
 
 # Budgets are in the bytes of `Range.cost`. A MiB takes a few milliseconds.
 CHECK_COST_MAX = 512 * 1024
@@ -161,38 +161,32 @@ class Conditions:
     def _repetition(
         self, context: int, single: AppendRun, query: Query, match: _StoredEvent | OverlayEvent
     ) -> Repetition | None:
-        """Return the first result if the matching event, with its neighbours, is this same append."""
-        if single.marks or set(single.expected) != {ANY_VERSION} or match.id not in single.events:
-            return None
-        own = unpack_events(single.events)
-        ids, metadatas = _split_ids(own.ids), own.metadatas or [None] * own.event_count
-        same_id = [number for number, each in enumerate(ids) if each == match.id]  # Events may share an ID.
-        matching = (number for number in same_id if query.matches_packed(own.types[number], metadatas[number]))
-        offset = next(chain(matching, same_id), None)  # One that does not match may only have other tags.
-        if offset is None or offset >= match.position:
+        """Return the answer to an append that is already stored, with `match` among its events, or None for any other.
+
+        Raises `_UndecidedError` if that cannot be known yet.
+        """
+        first = _first_position(single, query, match)
+        if first is None:
             return None
         if isinstance(match, OverlayEvent):  # The first append may still be lost.
             raise _UndecidedError
-        first = match.position - offset
-        # An append lies within one run, and a read returns at least that, unless it has to remove erased fields.
-        events, through = self._read(
-            context, first - 1, Selection(), Limits(len(ids), MESSAGE_BYTES_MAX, CHECK_COST_MAX)
-        )
-        stored = list(islice(events, len(ids)))
-        is_cut = through < first + len(ids) - 1 <= self._index.position(context)
+        places = list(enumerate(stream_of_each_event(single), first))
+        stored = self._read_append(context, first, len(places))
+        is_in_place = [(each.position, each.stream) for each in stored] == places
+        return _compare_contents(single, stored) if is_in_place else None
+
+    def _read_append(self, context: int, first: int, count: int) -> list[_StoredEvent]:
+        """Return up to `count` events from position `first` on, and all of them if they are one append.
+
+        An append lies within one run, and a read returns at least that, unless it has to remove erased fields. Then
+        this raises `_UndecidedError`.
+        """
+        events, through = self._read(context, first - 1, Selection(), Limits(count, MESSAGE_BYTES_MAX, CHECK_COST_MAX))
+        stored = list(islice(events, count))
+        is_cut = through < first + count - 1 <= self._index.position(context)
         if is_cut and self._index.deletions.may_affect(context, self._index.streams.segments.compacted + 1):
             raise _UndecidedError
-        if [(each.position, each.stream) for each in stored] != list(enumerate(stream_of_each_event(single), first)):
-            return None
-        named = named_tags(single.condition)
-        found = b"".join(fingerprint(each.id, each.type, each.data, each.metadata, named) for each in stored)
-        if differs := first_difference(found, fingerprints(own, named)):
-            index, difference = differs
-            refusal = OtherTagsError(stored[index].stream, stored[index].id, stored[index].version)
-            return Repetition(refusal.answer) if difference is Difference.TAGS else None
-        last_events = [stored[stop - 1] for _, stop in starts(single.counts, len(single.streams))]
-        positions, timestamps, _, versions, *_ = map(list, zip(*last_events, strict=True))
-        return Repetition([int(Code.OK), versions, positions, timestamps, None, single.parts])
+        return stored
 
     def _read(
         self, context: int, after: int, selection: Selection, limits: Limits
@@ -201,6 +195,34 @@ class Conditions:
         found = self._ranges.read(self._index, context, after, selection, limits, reverse=False)
         self._cost += found.cost + EVENT_COST * found.events
         return _events_in(found), found.through
+
+
+def _first_position(single: AppendRun, query: Query, match: _StoredEvent | OverlayEvent) -> int | None:
+    """Return the position at which an append would begin if `match` were one of its events, or None if it cannot be."""
+    # Marks and expected versions are checked before the condition, and a repetition does not pass those checks.
+    if single.marks or set(single.expected) != {ANY_VERSION} or match.id not in single.events:
+        return None
+    own = unpack_events(single.events)
+    metadatas = own.metadatas or [None] * own.event_count
+    same_id = [number for number, each in enumerate(_split_ids(own.ids)) if each == match.id]  # Events may share an ID.
+    matching = (number for number in same_id if query.matches_packed(own.types[number], metadatas[number]))
+    offset = next(chain(matching, same_id), None)  # One that does not match may only have other tags.
+    return match.position - offset if offset is not None and offset < match.position else None
+
+
+def _compare_contents(single: AppendRun, stored: list[_StoredEvent]) -> Repetition | None:
+    """Return the answer to an append whose events are `stored`, or None if an ID, a type or data differ first."""
+    named = named_tags(single.condition)
+    found = b"".join(fingerprint(each.id, each.type, each.data, each.metadata, named) for each in stored)
+    match first_difference(found, fingerprints(unpack_events(single.events), named)):
+        case None:
+            last_events = (stored[stop - 1] for _, stop in starts(single.counts, len(single.streams)))
+            ends = [(each.version, each.position, each.timestamp) for each in last_events]
+            return Repetition(deduplicated_answer(ends, single.parts))
+        case index, Difference.TAGS:
+            return Repetition(OtherTagsError(stored[index].stream, stored[index].id, stored[index].version).answer)
+        case _:
+            return None
 
 
 def _events_in(found: Range) -> Iterator[_StoredEvent]:

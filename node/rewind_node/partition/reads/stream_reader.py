@@ -14,7 +14,7 @@ from itertools import count as counter
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from rewind_cluster.columns import ID_BYTES, pack_events, unpack_events
+from rewind_cluster.columns import ID_BYTES, Counts, pack_events, unpack_events
 from rewind_cluster.entry import (
     ENTRY_FORMAT,
     HEADER_BYTES,
@@ -237,6 +237,16 @@ class EventsDeletedError(ClusterError):
         self.first_version = first_version
 
 
+def deduplicated_answer(last_events: Iterable[tuple[int, int, int]], parts: Counts) -> list[Any]:
+    """Return the item of `AppendsDone.answers` for an append that is already stored, without its sequence number.
+
+    `last_events` has the version, position and timestamp of each part's last event.
+    """
+    last_versions, positions, timestamps = map(list, zip(*last_events, strict=True))
+    counts = None  # A client needs them only to find each part's last event.
+    return [int(Code.OK), last_versions, positions, timestamps, counts, parts]
+
+
 class StreamReader:
     """Reads of one data partition's applied state."""
 
@@ -399,8 +409,6 @@ class StreamReader:
     def earlier_answer(self, context: int, parts: Sequence[Part], runs: StoredRuns) -> list[Any] | None:
         """Return the original result of an append whose events are already stored at the expected versions, or None.
 
-        The result is an item of `AppendsDone.answers` without its sequence number.
-
         Raises `DuplicateIdError` or `OtherTagsError` where the first event that differs has the same ID, and
         `EventsDeletedError` where it is missing or erased.
         """
@@ -410,8 +418,7 @@ class StreamReader:
             if found is None:
                 return None
             last_events.append(found)
-        versions, positions, timestamps = map(list, zip(*last_events, strict=True))
-        return [int(Code.OK), versions, positions, timestamps, None, None if len(parts) == 1 else [len(parts)]]
+        return deduplicated_answer(last_events, None if len(parts) == 1 else [len(parts)])
 
     def _find_stored(self, context: int, part: Part, runs: StoredRuns) -> tuple[int, int, int] | None:
         """Return version, position and timestamp of the last event of a part, if all of its events are stored."""

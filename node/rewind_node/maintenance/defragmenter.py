@@ -5,15 +5,16 @@ at its start, in a `Note`, how far each log is compacted and which partitions ha
 into the new file, so one rename both removes the deleted data and publishes the note. The note names the cluster and
 the replica IDs, so it says nothing about a replica that was created later.
 
-A run also removes a replica whose deletion a corrupt page blocks, by leaving its rows out. That run is due at once,
-because the partition lacks a replica until then.
+A run has one of three *causes*, and none while `defrag-every` is `never`. `Phase` shows what follows from a cause.
 
-A run compresses the rows that it copies, so one is also due when `compression` is turned on while this node has
-replicas. The stored note records that, so a restart does not lose it.
-
-Other runs begin `defrag-every` apart, unless a partition is *overdue*: its deletions have been pending for that long,
-and its leader waits for this node. A recent run does not prevent that. A replica may have come or gone since, and
-deletions that follow the snapshot of a `GONE` count as pending since that snapshot, however much later they came.
+1. A corrupt page blocks the deletion of a replica. The run removes the replica by leaving its rows out. It begins at
+   once, because the partition lacks a replica until then.
+2. `compression` was turned on while this node had replicas, and a run compresses the rows that it copies. The stored
+   note records this cause, so a restart does not lose it.
+3. The files hold deleted data. Such runs begin `defrag-every` apart, unless a partition is *overdue*: its deletions
+   have been pending for that long, and its leader waits for this node. A recent run does not prevent that. A replica
+   may have come or gone since, and deletions that follow the snapshot of a `GONE` count as pending since that
+   snapshot, however much later they came.
 
 A compaction may be *held* for a backup; see `backup_holds`. That must delay no erasure, also not in another partition,
 because `gone_before` is that of the slowest. So while an erasure is pending, a held pass makes a run due as if it had
@@ -24,7 +25,9 @@ A *slice* is one short step of the copy. The throttle decides when the next may 
 
 from collections.abc import Collection
 from contextlib import suppress
-from typing import TYPE_CHECKING, ClassVar
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import ClassVar, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -39,11 +42,9 @@ from rewind_node.state import State
 from rewind_node.storage.base import layout
 from rewind_node.storage.base.damaged_keys import corrupt_partitions
 from rewind_node.storage.base.errors import CorruptKeyError, DefragmentationError, NoRoomError
+from rewind_node.storage.base.tables import Defragmentation
 from rewind_node.storage.log.dropping import remaining_ranges
 from rewind_node.storage.log.log_pieces import KEY, restore_piece_keys
-
-if TYPE_CHECKING:
-    from rewind_node.storage.base.tables import Defragmentation
 
 NOTE_KEY = "defragged"
 DELAY_US = 30_000_000  # A run starts this long after it is due, so that it also covers the deletions that follow soon.
@@ -67,36 +68,78 @@ class Note(msgspec.Struct, frozen=True, array_like=True):
     awaits_compression: bool = False
 
 
+class Phase(Enum):
+    """The state of a node's current or next run.
+
+    | from        | when                                | to      | in       |
+    |-------------|-------------------------------------|---------|----------|
+    | IDLE        | there is a cause                    | DUE     | `poll`   |
+    | DUE, FAILED | there is no cause any more          | IDLE    | `poll`   |
+    | DUE, FAILED | the wait is over, and a copy begins | RUNNING | `_start` |
+    | DUE, FAILED | the wait is over, but none can      | FAILED  | `_fail`  |
+    | RUNNING     | the copy is abandoned               | FAILED  | `_fail`  |
+    | RUNNING     | the copy has replaced the database  | IDLE    | `work`   |
+
+    In DUE and FAILED, a run waits for its time, then for repairs, and then for compactions.
+    """
+
+    IDLE = auto()
+    DUE = auto()
+    RUNNING = auto()
+    FAILED = auto()
+
+
+@dataclass(slots=True)
+class _Run:
+    """One run, with all its attempts. Each change to or from IDLE makes a new one, which resets all fields."""
+
+    phase: Phase = Phase.IDLE
+    due_us: int = 0  # when it became DUE
+    # The next attempt waits until each partition here is compacted up to this snapshot index.
+    awaited: dict[int, int] | None = None
+    copy: Defragmentation | None = None  # only while RUNNING
+    note: Note = field(default_factory=Note)  # what the copy will publish
+    omitted: frozenset[int] = frozenset()  # the undeletable replicas that the latest attempt leaves out
+    # These two describe the failed attempts, and stay while the next is RUNNING.
+    lacks_room: bool = False
+    reasons: tuple[str, ...] = ()  # of the last two in a row; a lack of room or a repair ends the row
+
+
+class _Failure(NamedTuple):
+    at_us: int
+    omitted: frozenset[int]
+
+
 class Defragmenter:
     """The defragmentations of one node. It is a job of the throttle."""
 
     needs_commit: ClassVar[bool] = False
 
     def __init__(self, state: State, replica_deletion: ReplicaDeletion) -> None:
-        self.lacks_room = False  # This says that the last attempt failed for lack of disk space.
         self.awaits_held_passes = False  # The next run is for an erasure, and waits only for compactions.
         self._state = state
         self._replica_deletion = replica_deletion
-        self._omitted: set[int] = set()  # The last attempt has left out these undeletable replicas.
-        self._failures: list[str] = []  # the reasons of the last two attempts that have failed in a row
         self._stored = Note()
         with suppress(DamagedError, msgspec.MsgspecError):  # Without the note, the node only defragments again.
             self._stored = msgspec.msgpack.decode(state.store.node_value(NOTE_KEY) or b"", type=Note)
-        self._run: tuple[Defragmentation, Note] | None = None
-        self._due_us: int | None = None  # The node has been due since this time.
-        self._failed_us: int | None = None
+        self._run = _Run()
+        # Only a success clears this, so that a cause that goes and returns does not shorten the pause after a failure.
+        self._last_failure: _Failure | None = None
         self._was_plain = False  # At the last check, compression was off and this node had data replicas.
-        # The next run waits until each partition here is compacted up to this snapshot index.
-        self._awaited: dict[int, int] | None = None
         # By partition: the replica, the index up to which its log is compacted, and that entry's timestamp.
         self._compacted_times: dict[int, tuple[Replica, int, int]] = {}
 
     @property
     def is_due(self) -> bool:
-        """Whether a defragmentation is in progress."""
-        return self._run is not None
+        """Whether the throttle has a slice to run, which is so while RUNNING, and not while DUE."""
+        return self._run.phase is Phase.RUNNING
 
     is_active = is_due
+
+    @property
+    def lacks_room(self) -> bool:
+        """Whether the last attempt has failed for lack of disk space."""
+        return self._run.lacks_room
 
     @property
     def failure(self) -> str:
@@ -104,8 +147,9 @@ class Defragmenter:
         if self._replica_deletion.undeletable and self._every_us is None:
             return "`defrag-every` is `never`"
         # A first failure may have started the repair that removes its cause, or have met a cause that passes.
-        is_lasting = len(self._failures) > 1 or (self._failures and self._omitted)
-        return self._failures[-1] if is_lasting else ""
+        reasons = self._run.reasons
+        is_lasting = len(reasons) > 1 or (reasons and self._run.omitted)
+        return reasons[-1] if is_lasting else ""
 
     @property
     def _every_us(self) -> int | None:
@@ -167,8 +211,8 @@ class Defragmenter:
         if is_on and self._was_plain:
             self._stored = replace(self._note, cluster_id=state.cluster_id, awaits_compression=True)
             state.store.put_node_value(NOTE_KEY, msgspec.msgpack.encode(self._stored))
-            if self._run is not None:  # It has copied some rows as they were.
-                self._run = self._run[0], replace(self._run[1], awaits_compression=True)
+            if self._run.phase is Phase.RUNNING:  # It has copied some rows as they were.
+                self._run.note = replace(self._run.note, awaits_compression=True)
         self._was_plain = not is_on and any(isinstance(each, DataPartition) for each in state.replicas.values())
 
     def _track_compaction(self, replica: Replica) -> None:
@@ -181,31 +225,29 @@ class Defragmenter:
 
     def poll(self, files: Collection[FilesReport], waiting: Collection[WaitingReport], *, is_compacting: bool) -> None:
         """Start a run if one is due. `files` are this node's reports for the partitions in `waiting`."""
-        state, every_us, undeletable = self._state, self._every_us, self._replica_deletion.undeletable
+        state, every_us = self._state, self._every_us
         self.awaits_held_passes = False
-        if self._run is not None:
+        if self._run.phase is Phase.RUNNING:
             return
-        if every_us is None or not (undeletable or self._should_run(files, waiting, every_us)):
-            self._due_us, self._awaited, self.lacks_room, self._failures = None, None, False, []
+        if every_us is None or not self._has_cause(files, waiting, every_us):
+            self._run = _Run()
             return
-        if self._due_us is None:
-            self._due_us = state.now_us
-        if undeletable != self._omitted:  # The replica that is new here may be what the last attempt has failed at.
-            self._failed_us = None
-        is_early = not undeletable and state.now_us < self._due_us + min(DELAY_US, every_us)
-        is_retry_early = self._failed_us is not None and state.now_us < self._failed_us + min(RETRY_US, every_us)
-        if is_early or is_retry_early or state.repairs:
+        if self._run.phase is Phase.IDLE:
+            self._run = _Run(Phase.DUE, due_us=state.now_us)
+        if self._is_too_early(every_us) or state.repairs:
             return
         # A run that is bound to fail must not end the holds at each attempt.
-        may_succeed = not self._failures and state.store.engine.defragmentation_room() >= 0
+        may_succeed = not self._run.reasons and state.store.engine.defragmentation_room() >= 0
         ends_holds = may_succeed and any(row.has_erasure for row in waiting)
         if (is_compacting or (ends_holds and any(each.is_held for each in files))) and self._awaits_compaction():
             self.awaits_held_passes = ends_holds
         else:
             self._start()
 
-    def _should_run(self, files: Collection[FilesReport], waiting: Collection[WaitingReport], every_us: int) -> bool:
+    def _has_cause(self, files: Collection[FilesReport], waiting: Collection[WaitingReport], every_us: int) -> bool:
         state = self._state
+        if self._replica_deletion.undeletable:
+            return True
         if self._note.awaits_compression and state.cluster_map.settings.compression:
             return True
         # A last run in the future means a wrong clock, and delays nothing.
@@ -223,67 +265,75 @@ class Defragmenter:
         remains = {each.partition for each in files if not each.replica and not each.is_clean}
         return bool(remains and remains.difference(self._partitions_with_rows()))
 
+    def _is_too_early(self, every_us: int) -> bool:
+        """Return whether the pause after a failure, or the delay of a run that is DUE, still lasts."""
+        now_us, failure, undeletable = self._state.now_us, self._last_failure, self._replica_deletion.undeletable
+        # A further undeletable replica ends the pause, because it may be what the attempt has failed at.
+        if failure and failure.omitted == undeletable and now_us < failure.at_us + min(RETRY_US, every_us):
+            return True
+        return self._run.phase is Phase.DUE and not undeletable and now_us < self._run.due_us + min(DELAY_US, every_us)
+
     def _awaits_compaction(self) -> bool:
         """Return whether a compaction that was due at the first call is unfinished.
 
         Compactions that become due later are ignored, because they could delay the run for ever.
         """
-        replicas = self._state.replicas
-        if self._awaited is None:
+        run, replicas = self._run, self._state.replicas
+        if run.awaited is None:
             data = {number: each for number, each in replicas.items() if isinstance(each, DataPartition)}
             rows = {number: each.index.snapshots.row for number, each in data.items()}
-            self._awaited = {number: row.verified for number, row in rows.items() if row.last_deletion}
-        return any(number in replicas and replicas[number].compacted < last for number, last in self._awaited.items())
+            run.awaited = {number: row.verified for number, row in rows.items() if row.last_deletion}
+        return any(number in replicas and replicas[number].compacted < last for number, last in run.awaited.items())
 
     def _start(self) -> None:
-        state = self._state
-        self._awaited = None
+        state, run = self._state, self._run
+        run.awaited, run.omitted = None, frozenset(self._replica_deletion.undeletable)
         replicas = {
             partition: (int(replica.raft.replica), compacted, timestamp)
             for partition, (replica, compacted, timestamp) in self._compacted_times.items()
             if state.replicas.get(partition) is replica
         }
         dropped = set(layout.logged_partitions(state.store.engine.tables())).difference(self._partitions_with_rows())
-        self._omitted = set(self._replica_deletion.undeletable)
-        ranges = [each for partition in self._omitted for each in remaining_ranges(state.store.engine, partition)]
-        absent = {partition: highest_id(state.store, partition) for partition in sorted(dropped | self._omitted)}
+        ranges = [each for partition in run.omitted for each in remaining_ranges(state.store.engine, partition)]
+        absent = {partition: highest_id(state.store, partition) for partition in sorted(dropped | run.omitted)}
         try:
-            self._run = state.store.engine.defragment(ranges), Note(state.cluster_id, state.wall_us, replicas, absent)
+            run.copy = state.store.engine.defragment(ranges)
         except DefragmentationError as error:
             self._fail(error)
         else:
+            run.phase, run.note = Phase.RUNNING, Note(state.cluster_id, state.wall_us, replicas, absent)
             state.log.info("defragmenting the database")
 
     # Running.
 
     def work(self, *, wait: bool) -> bool:
         """Do one slice, and return whether there was one. The last commits the store and switches to the new file."""
-        if wait or self._run is None:
+        state, run = self._state, self._run
+        if wait or run.copy is None:
             return False
-        state, (run, note) = self._state, self._run
         try:
             if state.repairs:
                 raise DefragmentationError("a replica is corrupt")
-            if run.work():
+            if run.copy.work():
                 state.store.commit()
                 key = NOTE_KEY.encode()
-                run.switch(layout.NODE, [(key, layout.seal(key, msgspec.msgpack.encode(note)))])
-                self._stored, self._run, self._due_us, self._failed_us, self.lacks_room = note, None, None, None, False
-                self._replica_deletion.finish(sorted(self._omitted))
-                self._omitted, self._failures = set(), []
+                run.copy.switch(layout.NODE, [(key, layout.seal(key, msgspec.msgpack.encode(run.note)))])
+                self._stored, self._run, self._last_failure = run.note, _Run(), None
+                self._replica_deletion.finish(sorted(run.omitted))
                 state.defragmentations += 1
                 state.log.info("defragmented the database")
         except DefragmentationError as error:
-            run.abandon()
+            run.copy.abandon()
             self._fail(error)
         return True
 
     def _fail(self, error: DefragmentationError) -> None:
-        lacks_room = isinstance(error, NoRoomError)
-        if not (lacks_room and self.lacks_room):
-            self._state.log.warning("the database is not defragmented now; trying again later", reason=str(error))
-        self._run, self._failed_us, self.lacks_room = None, self._state.now_us, lacks_room
-        self._failures = [] if lacks_room or self._state.repairs else [*self._failures[-1:], str(error)]
+        state, run, lacks_room = self._state, self._run, isinstance(error, NoRoomError)
+        if not (lacks_room and run.lacks_room):
+            state.log.warning("the database is not defragmented now; trying again later", reason=str(error))
+        run.phase, run.copy, run.lacks_room = Phase.FAILED, None, lacks_room
+        run.reasons = () if lacks_room or state.repairs else (*run.reasons[-1:], str(error))
+        self._last_failure = _Failure(state.now_us, run.omitted)
         if isinstance(error, CorruptKeyError):
             self._repair(error)
 

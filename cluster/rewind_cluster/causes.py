@@ -22,7 +22,7 @@ CORRELATION_KEY: Final = "correlation_id"
 CAUSE_KEY: Final = "causation_id"
 CAUSE_STAMP_KEY: Final = "$cause"
 TIMER_STAMP: Final = "timer"
-PROVENANCE_KEY: Final = "$provenance"  # the key of `rewind.app.base.provenance`
+PROVENANCE_KEY: Final = "$provenance"  # the key of `rewind.app.frozen_formats.provenance`
 
 _PLACE = re.compile(r"(.+):([1-9]\d{0,17})", re.ASCII | re.DOTALL)
 _STAMP = re.compile(r"(\d{1,10}):(\d{1,20})", re.ASCII)

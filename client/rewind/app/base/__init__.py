@@ -1,1 +1,1 @@
-"""Code that all of `rewind.app` uses: runtimes, deadlines, failures, background work, timer events and the logger."""
+"""Code that all of `rewind.app` uses: runtimes, deadlines, failures, background work and the logger."""

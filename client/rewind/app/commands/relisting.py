@@ -8,11 +8,11 @@ from typing import Any
 
 from rewind.app.base.deadline import Deadline
 from rewind.app.base.runtimes import Runtime
-from rewind.app.base.timer_events import encode_timers, repeated_sources
 from rewind.app.commands.entries import Folded
 from rewind.app.commands.folding import Loader
 from rewind.app.commands.model import Model
 from rewind.app.commands.stream_appends import CONFLICTS
+from rewind.app.frozen_formats.timer_events import encode_timers, repeated_sources
 from rewind.events import TIMERS_TYPE, NewEvent
 
 

@@ -27,11 +27,11 @@ from rewind.app.base.logs import describe, log
 from rewind.app.base.runtimes import Runtime
 from rewind.app.base.simulated_time import present
 from rewind.app.base.spans import in_span
-from rewind.app.base.timer_events import Fired, Timer, timers_to_write
 from rewind.app.commands.entries import Folded
 from rewind.app.commands.executor import Executor
 from rewind.app.commands.repeated_decisions import check_list
 from rewind.app.commands.requests import Request
+from rewind.app.frozen_formats.timer_events import Fired, Timer, timers_to_write
 from rewind.app.timers.timer_index import Row, from_us, to_us
 from rewind.errors import InvalidArgument
 from rewind.events import Event

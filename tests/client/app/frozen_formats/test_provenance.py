@@ -15,7 +15,7 @@ from app_examples.domain import CODEC, Added, Rang, append, commands_on, ring
 import rewind
 from rewind import NewEvent
 from rewind.app import Effects, Reactor, Timer, Timers, settle
-from rewind.app.base import provenance
+from rewind.app.frozen_formats import provenance
 from rewind_node.testing import MemoryCluster
 
 AT = datetime(2999, 1, 1, tzinfo=UTC)

@@ -30,8 +30,9 @@ from rewind.app import (
     sqlite,
 )
 from rewind.app.base import ended_threads, runtimes
-from rewind.app.base.ended_threads import Anchor, EndedThreads
+from rewind.app.base.ended_threads import ANCHOR, Anchor, EndedThreads
 from rewind.app.base.kept_errors import KeptErrors
+from rewind.app.base.pools import Threads
 from rewind.app.reactors import actions, reactor_worker, throttle
 from rewind.app.timers import timer_worker
 
@@ -320,6 +321,62 @@ def end_threads(ended, count):
     for _ in range(count):
         (thread := threading.Thread(target=lambda: ended.add_current(Anchor()))).start()
         thread.join()
+
+
+@pytest.mark.parametrize("collected", [0, 1, 2])
+@pytest.mark.parametrize("survived", [None, 0, 1])
+def test_a_collection_that_frees_an_anchor_frees_the_garbage_of_all_calls_of_its_thread(survived, collected):
+    database, anchors, ended = Database(), [], EndedThreads(1)
+    pool = Threads(1, runtimes.run_blocking, ended)
+
+    async def connect():
+        connection = database.of_thread()
+        connection.cursor = SimpleNamespace(connection=connection)
+        if survived is not None:
+            gc.collect(survived)
+
+    async def fail():
+        anchors.append(weakref.ref(ANCHOR.get()))
+        return True
+
+    pool.submit(connect)
+    pool.submit(fail)
+    runtimes.run_blocking(pool.wait())
+    runtimes.run_blocking(pool.close())
+    ended.make_room(bool)  # It waits for the thread's end.
+    assert (bool(anchors[0]()), len(database.open)) == (True, 1)
+
+    gc.collect(collected)
+
+    assert anchors[0]() or not database.open
+    assert not anchors[0]() or collected < 2
+
+
+@pytest.mark.parametrize("kind", ["effect", "timer"])
+def test_an_anchor_lives_as_long_as_the_error_of_its_call(store, monkeypatch, kind):
+    monkeypatch.setattr(EndedThreads, "add_current", lambda *_: None)  # It would keep the anchor too.
+    errors, anchors, commands = [], [], commands_on(store)
+
+    def fail(*_):
+        anchors.append(weakref.ref(ANCHOR.get()))
+        errors.append(RefusedError())
+        raise errors[-1]
+
+    if kind == "timer":
+        commands.execute("s", lambda _: [Timer.after("t", timedelta(hours=1))])
+        Timers(commands, {"t": fail}, prefix="s").fire_due(LATER)
+    else:
+        fill(store, 1)
+        with Effects(store, "w", CODEC, fail, after=None):
+            until(lambda: errors)
+    until(lambda: "rewind-app" not in [thread.name for thread in threading.enumerate()])
+
+    gc.collect()
+    assert anchors[0]()
+
+    errors.clear()
+    gc.collect()
+    assert not anchors[0]()
 
 
 def test_young_objects_need_no_full_collection():

@@ -4,8 +4,16 @@ Such a thread may leave a connection in a `threading.local`, and its successor o
 open while the call's error is referenced, and until a garbage collection if it or the error is in a reference cycle.
 So a pool lets no new thread work while more than `size` ended threads await a collection, and collects itself.
 
-A thread's *anchor* shows when that collection has happened. The anchor is a cycle that is older than all objects of the
-thread's calls, and the frames of their errors refer to it. So a collection that frees it frees those objects too.
+Only the garbage collector can free a cycle of the application. A full collection for every few failures would do, but
+it stops the process for a time that grows with the heap. So quick collections of young objects come first, and each
+thread has an *anchor*, a small cycle that shows whether they were enough. A collection that frees the anchor also frees
+the garbage of the thread's calls, for three reasons. `test_failed_calls.py` has a test for each.
+
+1. The anchor is made before the thread's first call. CPython never puts an object into an older generation than one
+   that was made earlier, and it collects a generation together with all younger ones.
+2. The anchor lives as long as any error of those calls, because `anchored` puts it into their tracebacks.
+3. CPython clears weak references before it runs the finalizers that close connections, and runs one collection at a
+   time. So once an anchor is gone, a collection of our own proves that those finalizers have ended.
 
 What survives a full collection is frozen or still referenced, and no longer counts. So beside the pool's own threads,
 `size` ended ones may hold connections, and one for each error that somebody keeps. See `kept_errors` for a worker's.
@@ -16,7 +24,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar
 
@@ -36,8 +44,13 @@ class Anchor:
     cycle: Anchor | None = None
 
 
-# A job that catches the application's errors must hold this in a local variable, so that their tracebacks refer to it.
-ANCHOR: ContextVar[Anchor | None] = ContextVar("rewind_anchor", default=None)
+ANCHOR: ContextVar[Anchor | None] = ContextVar("rewind_anchor", default=None)  # that of the current job's thread
+
+
+async def anchored[T](call: Awaitable[T]) -> T:
+    """Await the application's code, in a job that catches its errors. Such an error keeps the thread's anchor alive."""
+    _anchor = ANCHOR.get()  # An error's traceback refers to this frame, and so to this variable.
+    return await call
 
 
 class EndedThreads:

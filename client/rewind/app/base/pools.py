@@ -2,7 +2,8 @@
 
 After a job has failed, no further job begins, and `wait` raises that failure. A job that returns True has caught a
 failure of the application's code. That failure may have left a `threading.local` unusable, such as a session of
-SQLAlchemy, so the job's thread runs no further job. `ended_threads` limits what such threads leave open.
+SQLAlchemy, so the job's thread runs no further job. `ended_threads` limits what such threads leave open, for which
+the job must await the application's code through `anchored`.
 """
 
 import asyncio
@@ -60,7 +61,7 @@ class Threads:
             self._ended.make_room(lambda: self._running)
         must_end, anchor = False, None
         while not must_end and (job := self._next_job()):
-            anchor = anchor or Anchor()
+            anchor = anchor or Anchor()  # It must be older than the objects of all jobs, and should be no older.
             try:  # One job's context variables must not reach the next job.
                 must_end = contextvars.Context().run(self._run_job, job, anchor) is True
             except BaseException as error:  # noqa: BLE001 - raised in the caller's thread

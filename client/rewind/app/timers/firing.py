@@ -20,7 +20,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from rewind.app.base.deadline import Deadline
-from rewind.app.base.ended_threads import ANCHOR
+from rewind.app.base.ended_threads import anchored
 from rewind.app.base.failures import PERMANENT, TEMPORARY, retry_pause_s
 from rewind.app.base.interrupts import is_interrupt
 from rewind.app.base.logs import describe, log
@@ -122,11 +122,11 @@ class StreamAttempts:
     async def attempt(self, row: Row) -> Attempt:
         """Fire a row's timer, or the earliest one of its stream that comes before it and does not fail."""
         firing, own = self._firing, _Pending(from_us(row.at_us), row.name)
-        _anchor = ANCHOR.get()  # Tracebacks must refer to it, so that `EndedThreads` sees when they are collected.
         while True:
             decision = _Decision(firing, own, self._failed)
             try:
-                not_fired = await in_span(firing.runtime, await self._listing_of(row), self._execute(row, decision))
+                listing = await self._listing_of(row)
+                not_fired = await anchored(in_span(firing.runtime, listing, self._execute(row, decision)))
                 break
             except Exception as error:
                 is_from_store = error is not decision.handler_error

@@ -7,6 +7,7 @@ and ratios are computed within a round. All events are written by commands, one 
 without `speculative`.
 """
 
+import os
 import statistics
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -24,13 +25,20 @@ from shops.with_eventsourcing import EventsourcingShop
 from shops.with_rewind import RewindShop
 from stores.postgresql_servers import EncryptedPostgresqlServers, PostgresqlServers
 from stores.rewind_servers import EncryptedRewindServers, RewindServers
-from tables import OUTPUT, cell, conditions, publish, rounded
+from tables import IMITATION, OUTPUT, cell, conditions, publish, rounded
 
 from rewind.bench.fleet import BenchError
 
 CACHED = f"commands a second on cached streams after a pause of {CACHED_PAUSE_S} s"
 ENCRYPTED = "new-1,new-16,cold-1,visible-sqlite,reaction"
 SUMMARY = ("new-1", "new-16", "busy", "bulk", "bulk-saved", "visible-sqlite", "many-targets", "rebuild-sqlite")
+HEADLINE = (
+    "busy",
+    "new-16",
+    "rebuild-sqlite",
+    "new-1",
+    "visible-sqlite",
+)  # The README has these, and their losses too.
 
 Figures = dict[str, list[float]]  # each side's figure of each round
 
@@ -104,11 +112,11 @@ def _row(title: str, found: Figures) -> list[str]:
     return [title, *map(cell, found.values()), *map(cell, ratios)]
 
 
-def _summary(figures: dict[str, Figures]) -> list[list[str]]:
-    """Return the manual's table, which has only medians."""
+def _medians(figures: dict[str, Figures], names: Sequence[str]) -> list[list[str]]:
+    """Return a table for the manual or the README."""
     medians = (
         [WORKLOADS[name][0], *(rounded(statistics.median(figures[name][side])) for side in ("rewind", "eventsourcing"))]
-        for name in SUMMARY
+        for name in names
         if name in figures
     )
     return [["", "`rewind.app`", "`eventsourcing` on PostgreSQL"], *medians]
@@ -144,7 +152,10 @@ def main(rounds: int, size: int, workloads: list[str], encrypted: list[str], out
         *(f"{each} {version(each)}" for each in ("eventsourcing", "psycopg")),
     ]
     method = conditions(f"{rounds} rounds", ", ".join(versions))
-    publish("applications", {"summary": _summary(figures), "results": table, "conditions": method}, figures, output)
+    tables = {"summary": _medians(figures, SUMMARY), "results": table}
+    if IMITATION not in os.environ:
+        tables["headline"] = _medians(figures, HEADLINE)
+    publish("applications", {**tables, "conditions": method}, figures, output)
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ In each round every store is started in a temporary directory, measured and stop
 are short, because the speed of a shared machine drifts, and a ratio is always of two figures of the same round.
 """
 
+import os
 from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
 from functools import partial
@@ -14,14 +15,14 @@ from tempfile import TemporaryDirectory
 
 import click
 from programs import exit_on_error, rotated, say
-from stores.comparison_tables import OURS, PRINTED_ONLY, Results, draw, tables_of
+from stores.comparison_tables import OURS, PRINTED_ONLY, Results, beside_rewind, draw, tables_of
 from stores.nats_servers import NatsServers, SyncingNatsServers
 from stores.postgresql_servers import EncryptedPostgresqlServers, PostgresqlServers
 from stores.redis_servers import RedisServers
 from stores.rewind_servers import BaselineServers, EncryptedRewindServers, RewindServers
 from stores.system import Servers
 from stores.umadb_servers import UmadbServers
-from tables import OUTPUT, conditions, markdown, publish
+from tables import IMITATION, OUTPUT, conditions, markdown, publish
 from workloads import READ_BATCHED, WORKLOADS, Figures, Sizes, measure
 
 from rewind.bench.fleet import BenchError
@@ -98,8 +99,10 @@ def main(
         for name in PRINTED_ONLY:
             click.echo(f"{markdown(tables_of(results)[name])}\n")
         tables = {name: table for name, table in tables_of(shown).items() if name not in PRINTED_ONLY}
+        if is_imitated := IMITATION in os.environ:
+            tables = {"results": beside_rewind(shown)}
         publish("compare", {**tables, "conditions": measured}, results.rounds, output)
-        if output is not None:
+        if output is not None and not is_imitated:
             draw(shown, output.with_suffix(".svg"))
         if failed := [name for name in results.versions if name in results.left_out]:
             raise BenchError(f"the results lack {', '.join(failed)}; the last table says what failed")

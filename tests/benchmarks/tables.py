@@ -4,6 +4,7 @@ Only the text between `<!-- table: NAME -->` and `<!-- end -->` is replaced. Con
 """
 
 import json
+import os
 import platform
 import re
 import shlex
@@ -24,6 +25,7 @@ from rewind_cluster import fast
 
 Table = Sequence[Sequence[str]]  # the head, then the rows
 
+IMITATION = "BENCHMARK_CLOUD_MS"  # `cloud.py` sets this variable to its delays, as in "1.5/0.7".
 BUSY_PERCENT = 10  # The conditions mention other work from this share of a core on.
 UNSHOWN_OPTIONS = ("--output", "--data", "--port-base", "--cgroup", "--baseline")  # These do not change a result.
 
@@ -80,6 +82,8 @@ def conditions(*more: str, load: MachineLoad | None = None) -> str:
         if before not in UNSHOWN_OPTIONS and word.partition("=")[0] not in UNSHOWN_OPTIONS
     ]
     command = shlex.join([Path(sys.argv[0]).name, *words])
+    if delays := os.environ.get(IMITATION):
+        command = "cloud.py --sync-ms {} --round-trip-ms {} {}".format(*delays.split("/"), command)
     parts = [
         f"Rewind {version('rewind-eventstore')} on {datetime.now(UTC):%Y-%m-%d}: `{command}`",
         *more,
@@ -91,7 +95,12 @@ def conditions(*more: str, load: MachineLoad | None = None) -> str:
 
 
 def publish(program: str, blocks: Mapping[str, Table | str], figures: object, page: Path | None) -> None:
-    """Print a program's tables. With a page, also write each where its marker is, or else at the page's end."""
+    """Print a program's tables. With a page, also write each where its marker is, or else at the page's end.
+
+    Under `cloud.py` the markers have its delays, so that an imitation never replaces a measurement.
+    """
+    if delays := os.environ.get(IMITATION):
+        program = f"{program}/cloud/{delays}"
     texts = {name: block if isinstance(block, str) else markdown(block) for name, block in blocks.items()}
     click.echo("\n\n".join(texts.values()))
     if page is None:

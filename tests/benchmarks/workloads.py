@@ -80,6 +80,8 @@ ONE = Workload("one", 1, 1)
 RATES = tuple(Workload(f"rate-{rate}", 2, 1024, rate=rate) for rate in (200, 1000, 5000, 15_000))
 CONNECTIONS = Workload("connections", 2, 16, connections=16)
 COMMAND = replace(CONNECTIONS, name="command", history=HISTORY)
+FEW_CONNECTIONS = Workload("connections-8", 2, 4, connections=4)
+FEW_COMMANDS = replace(FEW_CONNECTIONS, name="command-8", history=HISTORY)
 LEADER_COMMAND = replace(COMMAND, name="command-leader", at_leader=True)
 LONG_COMMAND = replace(COMMAND, name="command-500", history=500)
 FOLLOWED_COMMAND = replace(COMMAND, name="command-followed", readers=Readers(subscriptions=1, groups=1))
@@ -100,6 +102,8 @@ WORKLOADS = (
     *RATES,
     SUBSCRIBED,
     FIVE_GROUPS,
+    FEW_CONNECTIONS,
+    FEW_COMMANDS,
     CONNECTIONS,
     COMMAND,
     LEADER_COMMAND,
@@ -193,7 +197,8 @@ class Session:
             return self._beside_readers(fleet, workload, workload.readers)
         if sizes.warm_up_s:
             gentle = replace(workload, in_flight=min(workload.in_flight, BATCHES.in_flight), rate=None)
-            warm_up_s = sizes.warm_up_s * (CONNECTIONS_WARM_UPS if workload in (CONNECTIONS, LEADER_COMMAND) else 1)
+            is_first = workload in (FEW_CONNECTIONS, CONNECTIONS, LEADER_COMMAND)  # to use its connections
+            warm_up_s = sizes.warm_up_s * (CONNECTIONS_WARM_UPS if is_first else 1)
             self._run(fleet, tasks_of(gentle, warm_up_s, sizes.event_bytes))
         time.sleep(SETTLE_S)
         victim = self._servers.busiest_leader() if workload == FAILOVER else None

@@ -15,6 +15,8 @@ from workloads import (
     DEEP_BATCHES,
     FAILOVER,
     FALLS_BEHIND,
+    FEW_COMMANDS,
+    FEW_CONNECTIONS,
     FIVE_GROUPS,
     FOLLOWED_COMMAND,
     LEADER_COMMAND,
@@ -63,6 +65,8 @@ THROUGHPUT = (
     Measure(
         'commands a second, 32 connections, Rewind with `consistency="leader"`', LEADER_COMMAND, "commands a second"
     ),
+    Measure("single appends a second, 8 connections", FEW_CONNECTIONS, "appends a second"),
+    Measure("commands a second, 8 connections", FEW_COMMANDS, "commands a second"),
     Measure("commands a second on 500 events", LONG_COMMAND, "commands a second"),
     Measure("commands a second beside a subscription and a group", FOLLOWED_COMMAND, "commands a second"),
     Measure("commands a second, 16 in flight in one process", SHARED_COMMAND, "commands a second"),
@@ -141,7 +145,7 @@ def tables_of(results: Results) -> dict[str, Table]:
     return {
         "summary": _summary(results),
         "closest": _ratios(closest, MAIN, lambda ratios: rounded(median(ratios))),
-        "throughput": _figures(results, shared(*THROUGHPUT)),
+        "throughput": _figures(results, [each for each in shared(*THROUGHPUT) if each not in SUMMARY]),
         "latency": _figures(results, (*MEDIANS, *TAILS)),
         "ratios": _ratios(results, compared if "baseline" in results.rounds else shared(*compared), cell),
         "cpu": _figures(results, COSTS),
@@ -160,6 +164,18 @@ def tables_of(results: Results) -> dict[str, Table]:
             ),
         ],
     }
+
+
+def beside_rewind(results: Results) -> Table:
+    """Return all figures and ratios in one table, for a run with few stores."""
+    measures = (*THROUGHPUT, *MEDIANS, *TAILS)
+    head, *rows = _figures(results, measures)
+    (_, *others), *ratios = _ratios(results, measures, cell)
+    by_title = {title: cells for title, *cells in ratios}
+    return [
+        [*head, *(f"ratio to {each}" for each in others)],
+        *([*row, *by_title.get(row[0], ["-"] * len(others))] for row in rows),
+    ]
 
 
 def _measured(results: Results, measures: Sequence[Measure]) -> list[Measure]:
@@ -188,8 +204,7 @@ def _figures(results: Results, measures: Sequence[Measure]) -> Table:
             return FALLS_BEHIND
         return cell(value for value in results.values(store, measure) if value is not None)
 
-    rest = [each for each in _measured(results, measures) if each not in SUMMARY]
-    rows = [[each.title, *(text(store, each) for store in results.rounds)] for each in rest]
+    rows = [[each.title, *(text(store, each) for store in results.rounds)] for each in _measured(results, measures)]
     return [["", *(results.facts[store].title for store in results.rounds)], *rows]
 
 

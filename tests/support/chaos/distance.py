@@ -54,9 +54,14 @@ def distances(network: NamedNetwork, round_trips_ms: Mapping[tuple[str, str], fl
 
 def _device(network: NamedNetwork, machine: str) -> int:
     with network.entered(machine):
-        device = os.open("/dev/net/tun", os.O_RDWR)
-        fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", DEVICE.encode(), IFF_TUN | IFF_NO_PI))
-        run("ip", "link", "set", DEVICE, "up", "txqueuelen", "10000")
+        return open_device()
+
+
+def open_device() -> int:
+    """Create the TUN device in the current network namespace, and return its descriptor."""
+    device = os.open("/dev/net/tun", os.O_RDWR)
+    fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", DEVICE.encode(), IFF_TUN | IFF_NO_PI))
+    run("ip", "link", "set", DEVICE, "up", "txqueuelen", "10000")
     return device
 
 

@@ -14,6 +14,6 @@ def compile_shim(name: str, directory: Path) -> Path:
     return shim
 
 
-def slow_syncs(directory: Path, sync_ms: int = SLOW_SYNC_MS) -> dict[str, str]:
+def slow_syncs(directory: Path, sync_ms: float = SLOW_SYNC_MS) -> dict[str, str]:
     """Return the environment variables that make each sync of a process so much longer."""
     return {"LD_PRELOAD": str(compile_shim("sync", directory)), "CHAOS_SYNC_MS": str(sync_ms)}

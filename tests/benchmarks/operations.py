@@ -39,6 +39,17 @@ EVENT_BYTES = 850  # on the disk
 COPIES = 7  # Three nodes defragment at once, and each needs a tenth more.
 QUIET_APPENDS = 100
 CHECKED_STREAMS = 1000
+EXTRAPOLATED = {  # the operations that the manual's page on sizing lists, with their titles there
+    "the part of a copy until the node votes in all partitions": "a copy to a new node, until it votes",
+    "a copy of all replicas to an emptied node": "the same, until it serves",
+    "a restore": "a restore",
+    "the repair of one entry, in one partition": "the repair of one entry, in one of six partitions",
+    "the first erasure in each partition, until the logs are compacted": (
+        "the first erasure or deletion, until the logs are compacted"
+    ),
+    "a defragmentation": "a defragmentation, after which deleted data is gone",
+    "a full backup": "a full backup",
+}
 
 
 @dataclass
@@ -276,6 +287,21 @@ def table_of(costs: dict[str, Cost], events: int) -> Table:
     ]
 
 
+def extrapolated(costs: dict[str, Cost], events: int) -> Table:
+    """Return the times that larger stores would need."""
+
+    def duration(seconds: float) -> str:
+        return f"{rounded(seconds / 60)} min" if seconds < 100 * 60 else f"{rounded(seconds / 3600)} h"
+
+    return [
+        ["operation", "100 million events", "a billion events"],
+        *(
+            [title, *(duration(costs[name].seconds * size / events) for size in (1e8, 1e9))]
+            for name, title in EXTRAPOLATED.items()
+        ),
+    ]
+
+
 @click.command(context_settings={"show_default": True})
 @click.option("--events", type=click.IntRange(10_000), default=10_000_000, help="The events in the six partitions.")
 @click.option("--batch", type=click.IntRange(1, 100), default=1, help="The appends that share a log entry.")
@@ -295,6 +321,7 @@ def main(events: int, batch: int, output: Path | None) -> None:
                 seconds = figures["pg_basebackup"] = measure_postgresql(Path(directory), events)
             notes += f" For the same events in PostgreSQL, `pg_basebackup` took {rounded(seconds)} s."
         blocks: dict[str, Table | str] = {"costs": table_of(costs, filled.events), "notes": f"{notes} {conditions()}"}
+        blocks["sizing"] = extrapolated(costs, filled.events)
         publish(f"operations/{events}/{batch}", blocks, figures, output)
 
 

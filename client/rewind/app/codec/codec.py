@@ -51,6 +51,14 @@ class Codec[E]:
     with equal fields, make them structs with a `tag`, or models with a `Literal` field, so that the codec can tell them
     apart.
 
+    **Changing a class.** Under the same stored name, you may usually add a field with a constant default, or remove a
+    field. A class that refuses unknown keys (`extra="forbid"`, `forbid_unknown_fields=True`) allows neither change: a
+    removal breaks old events, and an addition breaks running versions. An `array_like` struct allows no removal,
+    because its later fields would shift.
+
+    **Several changes** need one function each. With `old={"Bought": to_sold, "Sold": Sold, Sold: to_paid}`, a `Bought`
+    becomes a `Sold`, and then a `Paid`.
+
     **Tags** are made of texts, integers, UUIDs, enums or dates. They are compared as text. A `datetime` outside UTC
     also gives the tag of its time in UTC, and a command's query also looks for that, as far as the limits allow.
 

@@ -57,6 +57,15 @@ def deletions(options: Options, before: datetime | None, wait_s: float | None) -
 
     down: a node that may have the data. Start it. If it is lost for good, remove it and destroy its disk.
 
+    After a stream or context is deleted or truncated, the nodes compact no log until the next backup. Of several
+    repositories, only the first to get a run has the moment before the deletion. The nodes do not wait, or stop
+    waiting, in these cases: the last backup is older than `backup-max-age`, or than half of `defrag-every`; a disk is
+    short of space; new events have taken a sixteenth of its free space, or the room to defragment; a context has 80 %
+    of its size limit; a replica is being repaired; or an erasure is due to leave the disks.
+
+    If the disk fills during a defragmentation, the node deletes the second copy before it would refuse an append, and
+    tries again after ten minutes.
+
     Deleted events that lie among others free their pages only if they are an eighth of that part of the log, or if the
     disk is nearly full. Each gap keeps about 130 bytes, each tombstone takes about 300, and erasing fields adds 32 to
     their log entry.

@@ -193,6 +193,7 @@ def test_failed_reads_of_a_checkpoint_keep_no_connections(store):
 
 def test_a_failing_projection_keeps_no_connections(store, tmp_path, monkeypatch):
     monkeypatch.setattr("rewind.app.projections.runner.RETRY_MAX_S", 0)
+    monkeypatch.setattr("rewind.app.projections.following.POLL_S", 0.001)
     monkeypatch.setattr("rewind.app.projections.runner.POLL_S", 0.001)
     append(store, "s", 1)
     database = Database()

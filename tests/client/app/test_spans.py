@@ -347,13 +347,13 @@ def test_a_failed_batch_has_the_class_of_its_handler_s_error(store, traced, reco
 def test_a_batch_that_another_runner_has_applied_is_no_span(store, traced, recorder, tmp_path, monkeypatch):
     append(store, "s", 1)
     view, other = (Projection(each, "view", CODEC, sqlite(tmp_path / "db"), ignore) for each in (traced, store))
-    prepare = view._runner._prepare_batch
+    prepare = view._runner.applier._prepare
 
     async def overtaken(*arguments):
         other.catch_up()
         return await prepare(*arguments)
 
-    monkeypatch.setattr(view._runner, "_prepare_batch", overtaken)
+    monkeypatch.setattr(view._runner.applier, "_prepare", overtaken)
     view.catch_up()
 
     assert recorder.spans == []

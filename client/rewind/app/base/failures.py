@@ -1,4 +1,4 @@
-"""Failures of timers and reactions: which end a worker, which are temporary, and the pause before a retry."""
+"""Failures of workers: their record, which end a worker, which are temporary, and the pause before a retry."""
 
 from random import SystemRandom
 
@@ -14,11 +14,26 @@ from rewind.errors import (
     StorageFull,
     Unavailable,
 )
+from rewind_cluster.util.interruptible import reentrant_lock
 
 PERMANENT = AccessDenied, Closed, ContextNotFound, ProtocolError
 TEMPORARY = DeadlineExceeded, OutcomeUnknown, Overloaded, StorageFull, Unavailable
 RETRY_MAX_S = 300
 JITTER = 0.25
+
+
+class FailureRecord:
+    """A worker's `last` error, and the number of its failed `attempts` in this process, over all its runs."""
+
+    def __init__(self) -> None:
+        self.last: Exception | None = None
+        self.attempts = 0
+        self._counting = reentrant_lock()
+
+    def count_attempt(self) -> None:
+        """Count a failed attempt. Any thread may call this."""
+        with self._counting:
+            self.attempts += 1
 
 
 def retry_pause_s(failures: int) -> int:

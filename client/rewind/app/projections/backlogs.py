@@ -16,7 +16,7 @@ from rewind.app.base.runtimes import now_s
 from rewind.app.projections.checkpoints.base import NO_PARTITION, ClaimedError
 from rewind.app.projections.checkpoints.batches import BATCH_BYTES, Batch, BatchSize, batch_ends, size_of
 from rewind.app.projections.checkpoints.positions import includes, lowest, origin_of, positions_of
-from rewind.app.projections.commits import WentBackError
+from rewind.app.projections.errors import WentBackError
 from rewind.core.base.seen import Seen
 from rewind.events import Event
 from rewind.tokens import make_token

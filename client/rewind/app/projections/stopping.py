@@ -20,7 +20,6 @@ from typing import Any
 from rewind.app.base.background import Worker
 from rewind.app.base.logs import log
 from rewind.app.base.runtimes import Asyncio, now_s, run_in_own_thread
-from rewind.app.projections.batch_spans import BatchSpan
 from rewind.app.projections.checkpoints.base import StoppedError
 from rewind.app.projections.checkpoints.batches import Batch, append_ends
 from rewind.app.projections.checkpoints.drivers import disconnect
@@ -150,8 +149,6 @@ class PacedEvents(list[Event]):
 
     `is_one_by_one`: they have failed in bulk, and are repeated to find the event that is to blame.
     """
-
-    span: BatchSpan | None = None
 
     def __init__(self, batch: Batch, stop: Stop, *, is_one_by_one: bool) -> None:
         super().__init__(batch.events)

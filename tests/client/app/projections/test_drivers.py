@@ -28,7 +28,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 import rewind
 from rewind.app import AsyncProjection, Memory, Projection, ProjectionFailed, django_atomic, sqlite
-from rewind.app.projections import backlogs, runner
+from rewind.app.projections import backlogs, following, runner
 from rewind.app.projections.checkpoints import drivers
 
 TIMEOUTS = "&connect_timeout=10&tcp_user_timeout=30000"  # as the manual advises
@@ -233,6 +233,7 @@ def database(request, postgresql, admin, route):  # noqa: ARG001
 
 @pytest.fixture
 def app(url, driver, monkeypatch):
+    monkeypatch.setattr(following, "POLL_S", 0.005)
     monkeypatch.setattr(runner, "POLL_S", 0.005)
     monkeypatch.setattr(runner, "RETRY_MAX_S", 0.005)
     monkeypatch.setattr(backlogs, "CLAIM_PAUSE_S", 0.005)

@@ -89,11 +89,11 @@ def test_a_commit_of_the_runner_in_this_process_needs_no_read(store, database, m
         return database()
 
     def record_when_awaited(*arguments):
-        until(lambda: view._runner._shared_poll._waiters)
+        until(lambda: view._runner.access.shared_poll._waiters)
         record(*arguments)
 
     with Projection(store, "log", CODEC, begin, record_when_awaited) as view:
-        until(lambda: view._runner._shared_poll.runner_at is not None)
+        until(lambda: view._runner.access.shared_poll.runner_at is not None)
         threads.clear()
         view.wait_for(append(store, "s", 1).token, timeout=WAIT_S)
 
@@ -113,7 +113,7 @@ async def test_tasks_learn_of_the_runners_commit_without_a_read_and_outlive_a_ca
     async with rewind.connect_async(url) as own, AsyncProjection(own, "log", CODEC, database, apply) as view:
         token = (await append(own, "s", 1)).token
         await is_applying.wait()
-        monkeypatch.setattr(view._runner._shared_poll, "record", read := Mock())
+        monkeypatch.setattr(view._runner.access.shared_poll, "record", read := Mock())
         cancelled, *callers = (asyncio.create_task(view.wait_for(token, timeout=WAIT_S)) for _ in range(CALLERS))
         await own.version("s")
         cancelled.cancel()
@@ -121,7 +121,7 @@ async def test_tasks_learn_of_the_runners_commit_without_a_read_and_outlive_a_ca
         may_record.set()
         await asyncio.gather(*callers)
 
-        assert (logged(database), read.called, view._runner._shared_poll._waiters) == ([("s", 1)], False, {})
+        assert (logged(database), read.called, view._runner.access.shared_poll._waiters) == ([("s", 1)], False, {})
 
 
 def test_a_commit_from_before_the_call_does_not_count(store, database):

@@ -424,7 +424,7 @@ def test_running_projections_and_waiting_views_leave_each_other_their_connection
     with ExitStack() as running, ThreadPoolExecutor(1) as threads:
         for name in names:
             view = running.enter_context(make(lambda *_: None, begin, name))
-            until(lambda: view._runner._shared_poll.runner_at is not None)  # noqa: B023
+            until(lambda: view._runner.access.shared_poll.runner_at is not None)  # noqa: B023
         threads.submit(request).result()
         assert pool.max_size == 4
 

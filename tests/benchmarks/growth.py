@@ -33,7 +33,7 @@ from tables import OUTPUT, conditions, publish, rounded
 import rewind
 from rewind import Match, NewEvent
 from rewind.app import Codec, Commands
-from rewind.app.base.command_ids import event_ids, key_of
+from rewind.app.frozen_formats.command_ids import event_ids, key_of
 from rewind.bench.fleet import BenchError
 from rewind.bench.machine import anonymous_bytes, sample_machine_load
 from rewind_node.tools.local.local_cluster import LocalCluster, LocalNode, fetch

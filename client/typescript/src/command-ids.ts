@@ -1,5 +1,5 @@
-// A command's ID is stored in the IDs of its events. The format is that of rewind/app/base/command_ids.py, and never changes:
-// 12 bytes of a hash of the stream and the ID, 2 of the event's index, and 2 of the number of events.
+// A command's ID is stored in the IDs of its events. The format is that of rewind/app/frozen_formats/command_ids.py,
+// and never changes: 12 bytes of a hash of the stream and the ID, 2 of the event's index, 2 of the number of events.
 
 import { InvalidArgument } from "./errors.js";
 import { LONE_SURROGATE } from "./json.js";

@@ -10,7 +10,6 @@ from functools import partial
 from itertools import batched
 from typing import Any
 
-from rewind.app.base.command_ids import event_ids
 from rewind.app.base.overlapping import overlapping
 from rewind.app.base.runtimes import Runtime
 from rewind.app.commands.cache import Borrowed
@@ -18,6 +17,7 @@ from rewind.app.commands.first_reads import FirstReads
 from rewind.app.commands.folding import Loader
 from rewind.app.commands.outcomes import REPEATED_REACTION, START_OVER, NoOutcome, Outcome
 from rewind.app.commands.requests import Request
+from rewind.app.frozen_formats.command_ids import event_ids
 from rewind.errors import DuplicateEventId
 from rewind.events import ANY
 

@@ -8,7 +8,6 @@ from os import getpid
 from threading import get_ident
 from typing import Any
 
-from rewind.app.base.command_ids import CommandId, key_of
 from rewind.app.base.deadline import Deadline
 from rewind.app.base.runtimes import Blocking, Runtime, now_s
 from rewind.app.base.spans import CommandSpan
@@ -28,6 +27,7 @@ from rewind.app.commands.requests import Decide, Expected, Request, check_expect
 from rewind.app.commands.shared_appends import Share
 from rewind.app.commands.speculation import Speculation, no_pauses
 from rewind.app.commands.stream_commands import Command, Result
+from rewind.app.frozen_formats.command_ids import CommandId, key_of
 from rewind.arguments import check_stream
 from rewind.errors import InvalidArgument, StorageFull, Unavailable
 from rewind.events import NO_STREAM

@@ -5,7 +5,8 @@ from random import Random
 from app_examples.domain import CODEC, Added
 
 from rewind.app import Commands
-from rewind.app.base.command_ids import KEY_BYTES, CommandIndex
+from rewind.app.commands.command_index import CommandIndex
+from rewind.app.frozen_formats.command_ids import KEY_BYTES
 
 
 def test_the_index_answers_like_a_dictionary_in_a_tenth_of_its_memory():

@@ -6,10 +6,10 @@ import math
 import pytest
 
 from rewind import EventsDeleted, NewEvent, OutcomeUnknown, StorageFull, WrongExpectedVersion
-from rewind.app.base.command_ids import KEY_BYTES
 from rewind.app.commands import entries
 from rewind.app.commands.entries import TRUSTED_S, Draft, Folded, Freshness, Frozen
 from rewind.app.commands.stream_appends import StreamAppend, Verdict
+from rewind.app.frozen_formats.command_ids import KEY_BYTES
 from rewind.events import AppendResult, RepeatedResult
 
 NOW_S = 100.0

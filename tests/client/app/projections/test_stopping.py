@@ -21,7 +21,7 @@ from waiting import until
 import rewind
 from rewind import Event
 from rewind.app import AsyncProjection, Memory, Projection, Workers, sqlite
-from rewind.app.base.command_ids import event_ids, key_of
+from rewind.app.frozen_formats.command_ids import event_ids, key_of
 from rewind.app.projections import stopping
 from rewind.app.projections.checkpoints.batches import append_ends
 

@@ -76,7 +76,7 @@ class Phase(Enum):
     | IDLE        | there is a cause                    | DUE     | `poll`   |
     | DUE, FAILED | there is no cause any more          | IDLE    | `poll`   |
     | DUE, FAILED | the wait is over, and a copy begins | RUNNING | `_start` |
-    | DUE, FAILED | the wait is over, but none can      | FAILED  | `_fail`  |
+    | DUE, FAILED | the wait is over, but no copy can   | FAILED  | `_fail`  |
     | RUNNING     | the copy is abandoned               | FAILED  | `_fail`  |
     | RUNNING     | the copy has replaced the database  | IDLE    | `work`   |
 

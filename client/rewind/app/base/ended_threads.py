@@ -44,11 +44,15 @@ class Anchor:
     cycle: Anchor | None = None
 
 
-ANCHOR: ContextVar[Anchor | None] = ContextVar("rewind_anchor", default=None)  # that of the current job's thread
+ANCHOR: ContextVar[Anchor | None] = ContextVar("rewind_anchor", default=None)  # The pool sets it for each job.
 
 
 async def anchored[T](call: Awaitable[T]) -> T:
-    """Await the application's code, in a job that catches its errors. Such an error keeps the thread's anchor alive."""
+    """Await the application's code, in a job that catches its errors. Such an error keeps the thread's anchor alive.
+
+    The code must run within `call`, also a plain function: `anchored(resolve(function()))` would run it too early. A
+    job that has caught such an error must return True, for which the pool ends its thread and calls `add_current`.
+    """
     _anchor = ANCHOR.get()  # An error's traceback refers to this frame, and so to this variable.
     return await call
 
@@ -105,7 +109,7 @@ class EndedThreads:
 
 
 def _collect(generation: int) -> int:
-    """Collect garbage, and return how long that took. Python skips a collection while another thread is in one."""
+    """Collect garbage, and return how long that took. Return 0 if another thread's collection prevents all attempts."""
     for _ in range(ATTEMPTS_MAX):
         began_us, cpu_s, probe = now_us(), time.thread_time(), Anchor()
         probe.cycle, is_left = probe, weakref.ref(probe)

@@ -74,7 +74,7 @@ class CheckpointAccess:
         try:
             return await work()
         except WrapsDjango as found:
-            if self.checkpoint is checkpoint:
+            if self.checkpoint is checkpoint:  # Otherwise a concurrent call has already switched.
                 self.checkpoint = self._new_checkpoint(*found.args)
         return await work()
 

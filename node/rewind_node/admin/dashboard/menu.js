@@ -1,4 +1,5 @@
 // The menu of contexts, which also tells whether anything may be read at all, and so which panes are shown.
+// Drawing it also sets the readable contexts, and starts or stops the other panes.
 
 import {here, setReadableContexts, view} from "./address.js";
 import {contextsPane} from "./contexts.js";

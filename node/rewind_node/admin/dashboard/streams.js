@@ -23,8 +23,8 @@ export function drawStreams(pane) {
   drawUnlock();
 }
 
-// Returns the streams without the new ones that would move a row which is shown, and their count as text. A row that
-// they have pushed off the last page stays, without its version.
+// Returns the streams without the new ones that would move a row which is shown, and the count of those as text. A row
+// that they have pushed off the last page stays, without its version.
 function heldStreams(streams, {more, next}) {
   const shown = new Set(Array.from(find("streams").querySelectorAll("a"), row => row.dataset.key));
   const pushedOff = [...shown.difference(new Set(streams.map(({stream}) => stream)))].filter(stream => more && stream > next);

@@ -46,7 +46,7 @@ OVERLAY_EVENTS_MAX = 200_000  # It is also dropped at this size, which bounds it
 
 
 class Repetition(NamedTuple):
-    """An append that is already stored. `answer` is its first result, or the refusal of its other tags.
+    """An append that is already stored. `answer` is its first result, or a refusal if the stored tags differ.
 
     The answer lacks the sequence number.
     """

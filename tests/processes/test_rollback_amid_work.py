@@ -3,13 +3,13 @@
 import re
 import signal
 import subprocess
-import sys
 from contextlib import closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
 import pytest
 import real_nodes
+from fork_server import python_with
 from real_nodes.last_release import last_release, source_of
 from real_nodes.releases import RELEASES
 from waiting import until
@@ -27,7 +27,7 @@ SECRET = b"a secret to be erased"
 
 
 def killed_in(moment):
-    return [sys.executable, "-P", str(Path(real_nodes.__path__[0]) / "killed_in_background_work.py"), moment]
+    return [*python_with("rewind_node"), str(Path(real_nodes.__path__[0]) / "killed_in_background_work.py"), moment]
 
 
 @pytest.fixture

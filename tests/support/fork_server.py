@@ -5,28 +5,33 @@ server. It is the caller's own child, with the arguments, environment and stream
 shipped `__main__`. Other Python code gets such a copy through `python_with`. Any other command, and one that needs
 another interpreter state than the server has, is started in the usual way.
 
-Copies share the server's string hashes, limits and umask, and all die with the test's process.
+Copies share the server's string hashes, limits and umask, and all die with the test's process. A copy that exits joins
+its threads and runs its exit handlers, but leaves its modules alone: removing them costs more than most commands do.
 
     test ── server       waits for requests, and forks twice for each, so that the test adopts the node
         └── node
             └── spare    forked before the node has threads or files; becomes its admin process
 """
 
+import atexit
 import ctypes
 import fcntl
 import gc
 import json
 import os
+import re
+import resource
 import runpy
 import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from importlib import import_module
-from threading import Lock
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from rewind_node.admin.process import PROGRAM as ADMIN
@@ -40,9 +45,12 @@ PR_SET_CHILD_SUBREAPER = 36
 REQUEST_BYTES_MAX = 1 << 17
 DESCRIPTORS_MAX = 8
 READ_AT_START = ("PYTHON", "LD_", "LC_", "LANG", "TZ")  # variables that the interpreter reads only at startup
+# The chaos harness starts a node with these words, which give it a network namespace and a limit on descriptors.
+ON_MACHINE = re.compile(r"/usr/bin/nsenter --net=(\S+) -- /usr/bin/prlimit --nofile=(\d+)")
+ON_MACHINE_WORDS = 5
 
 prctl = ctypes.CDLL(None).prctl
-subreaper_lock = Lock()  # one for both servers, because the setting belongs to the process
+subreaper_lock = threading.Lock()  # one for both servers, because the setting belongs to the process
 
 
 class SpawnRequest(NamedTuple):
@@ -53,6 +61,7 @@ class SpawnRequest(NamedTuple):
     environment: dict[str, str]
     numbers: list[int]
     new_session: bool
+    machine: tuple[str, str] | None = None  # the groups of `ON_MACHINE`
 
     def send(self, channel: socket.socket, descriptors: list[int]) -> None:
         socket.send_fds(channel, [json.dumps(self).encode()], descriptors)
@@ -61,7 +70,8 @@ class SpawnRequest(NamedTuple):
 def python_with(module: str) -> list[str]:
     """Return a command for Python, to be followed by `-c`, `-m` or a file, in which a program may be imported already.
 
-    Python itself ignores the option, so the command also works without a server.
+    Python itself ignores the option, so the command also works without a server. `PYTHONPATH` may add folders, but
+    cannot replace what is imported already.
     """
     return [sys.executable, "-P", f"-Xpreloaded={module}"]
 
@@ -93,9 +103,11 @@ def _start_settings(environment: dict[str, str]) -> dict[str, str]:
 
 
 @contextmanager
-def forked_programs() -> Iterator[None]:
-    """Have this process start both programs from servers of its own."""
-    with _forked("rewind_node"), _forked("rewind"):
+def forked_programs(*modules: str) -> Iterator[None]:
+    """Have this process start programs from servers of its own, by default both."""
+    with ExitStack() as stack:
+        for module in modules or PRELOADED:
+            stack.enter_context(_forked(module))
         yield
 
 
@@ -106,13 +118,18 @@ def _forked(module: str) -> Iterator[None]:
 
     def start(request: SpawnRequest, descriptors: list[int]) -> int | None:
         command = request.command[len(wrapper) :] if request.command[: len(wrapper)] == wrapper else request.command
+        if machine := ON_MACHINE.fullmatch(" ".join(command[:ON_MACHINE_WORDS])):
+            command, request = command[ON_MACHINE_WORDS:], request._replace(machine=machine.groups())
+        wanted = _start_settings(request.environment)
         if command[:3] == python_with(module):
             arguments = command[3:]
+            if "PYTHONPATH" not in settings:
+                wanted.pop("PYTHONPATH", None)
         elif [word for word in command if word != "-P"][:3] == [sys.executable, "-m", module]:
             arguments = command[command.index("-m") :]
         else:
             return None
-        if _start_settings(request.environment) != settings or any(map(os.isatty, descriptors)):
+        if wanted != settings or any(map(os.isatty, descriptors)):
             return None
         answer, answering = socket.socketpair()  # one per request, so that it closes if the fork fails
         with subreaper_lock, answer:
@@ -152,6 +169,13 @@ def _configure_process(request: SpawnRequest, descriptors: list[int]) -> None:
     for descriptor, number in zip(aside, request.numbers, strict=True):
         os.dup2(descriptor, number)
         os.close(descriptor)
+    if request.machine:
+        network, limit = request.machine
+        with Path(network).open("rb") as namespace:
+            os.setns(namespace, os.CLONE_NEWNET)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (int(limit), int(limit)))
+    if (folders := request.environment.get("PYTHONPATH")) and "PYTHONPATH" not in os.environ:
+        sys.path[:0] = folders.split(os.pathsep)
     os.chdir(request.directory)
     os.environ.clear()
     os.environ.update(request.environment)
@@ -219,6 +243,19 @@ def _run(arguments: list[str]) -> None:
             runpy.run_path(arguments[0], run_name="__main__")
 
 
+def _exit(code: int | str) -> None:
+    """Exit as Python does, up to its removal of the modules. Leave a message or a broken stream to Python."""
+    if isinstance(code, int):
+        threading._shutdown()
+        atexit._run_exitfuncs()
+        gc.collect()
+        with suppress(OSError, ValueError, AttributeError):
+            sys.stdout.flush()
+            sys.stderr.flush()
+            os._exit(code)
+    sys.exit(code)
+
+
 def main(descriptor: str, program: str) -> None:
     """Import a program, and serve the requests that arrive on a socket."""
     for name in PRELOADED[program]:
@@ -226,9 +263,14 @@ def main(descriptor: str, program: str) -> None:
     gc.freeze()  # a collection would write to every page, which the copies share
     request, descriptors = _serve(socket.socket(fileno=int(descriptor)))
     _configure_process(request, descriptors)
-    if [program, *request.command[2:3]] == ["rewind_node", "run"]:
-        _keep_a_spare()
-    _run(request.command)
+    code = 0
+    try:
+        if [program, *request.command[2:3]] == ["rewind_node", "run"]:
+            _keep_a_spare()
+        _run(request.command)
+    except SystemExit as ending:
+        code = ending.code or 0
+    _exit(code)
 
 
 if __name__ == "__main__":

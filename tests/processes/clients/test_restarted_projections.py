@@ -11,6 +11,7 @@ from pathlib import Path
 import psycopg
 import pytest
 from app_examples.domain import CODEC, WAIT_S, append, commands_on, ring
+from fork_server import python_with
 from postgresql import postgresql_server
 from real_nodes.keyed_cluster import command
 from real_nodes.last_release import last_release
@@ -39,7 +40,8 @@ class Application:
         self.count += count
 
     def project(self, cluster, how, *source):
-        program = [sys.executable, "-Pm", "app_examples.read_models", cluster.url, self.folder, self.postgresql, how]
+        python = [sys.executable, "-P"] if source else python_with("rewind")
+        program = [*python, "-m", "app_examples.read_models", cluster.url, self.folder, self.postgresql, how]
         path = os.pathsep.join(map(str, [*source, SUPPORT]))
         first, *others = json.loads(subprocess.check_output(program, env=os.environ | {"PYTHONPATH": path}))
         assert others == [first] * 2

@@ -38,7 +38,8 @@ from rewind_node.tools.local.local_cluster import PROGRAM
 pytestmark = pytest.mark.processes
 
 SEEDS = scaled(1)
-SPAWN = multiprocessing.get_context("spawn")
+FORKED = multiprocessing.get_context("forkserver")
+FORKED.set_forkserver_preload(["rewind.app"])
 EXPIRY_LAG_S = 5  # Expired events may affect a state for this long.
 
 
@@ -108,7 +109,7 @@ class Rivals:
 @contextmanager
 def rivals_on(url, seed, plant=None):
     with ExitStack() as stack:
-        pools = [stack.enter_context(ProcessPoolExecutor(1, SPAWN, plant)) for _ in range(2)]
+        pools = [stack.enter_context(ProcessPoolExecutor(1, FORKED, plant)) for _ in range(2)]
         yield Rivals(stack.enter_context(rewind.connect(url, timeout=WAIT_S)), url, pools, seed)
 
 
@@ -146,7 +147,7 @@ def test_timers_and_projections_take_effect_once_under_kills(cluster, tmp_path):
         commands = commands_on(store)
 
         def start(index):
-            worker = SPAWN.Process(target=run_worker, args=(cluster.url, tmp_path / "view.db", tmp_path / index))
+            worker = FORKED.Process(target=run_worker, args=(cluster.url, tmp_path / "view.db", tmp_path / index))
             worker.start()
             stack.callback(worker.join)
             stack.callback(worker.kill)
@@ -182,7 +183,7 @@ def test_killed_effect_workers_deliver_each_event_in_order_and_repeat_it_only_wi
         return [line.split() for line in path.read_text().splitlines(keepends=True) if line.endswith("\n")]
 
     def start():
-        worker = SPAWN.Process(target=run_effects, args=(cluster.url, path))
+        worker = FORKED.Process(target=run_effects, args=(cluster.url, path))
         worker.start()
         stack.callback(worker.join)
         stack.callback(worker.kill)

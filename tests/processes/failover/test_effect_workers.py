@@ -1,7 +1,6 @@
 """Effect workers that are started, stopped and killed at random, beside calls of up to eight seconds."""
 
 import subprocess
-import sys
 from collections import Counter, defaultdict
 from contextlib import ExitStack
 from random import Random
@@ -11,6 +10,7 @@ from typing import NamedTuple
 import pytest
 from app_examples import effect_worker
 from app_examples.domain import WAIT_S
+from fork_server import python_with
 from long_runs import long_only, scaled
 from waiting import until
 
@@ -60,7 +60,7 @@ def test_each_event_comes_in_order_and_only_a_kill_or_a_slow_call_repeats_one(tm
 
     def start():
         arguments = cluster.url, path, str(concurrency), random.choice(["threads", "asyncio"])
-        process = stack.enter_context(subprocess.Popen([sys.executable, effect_worker.__file__, *arguments]))
+        process = stack.enter_context(subprocess.Popen([*python_with("rewind"), effect_worker.__file__, *arguments]))
         stack.callback(process.kill)
         until(lambda: any(each.pid == process.pid for each in read_notes(path)))
         return process
@@ -99,7 +99,7 @@ def test_an_event_that_kills_its_process_is_parked_and_no_other_is(tmp_path, run
 
     def is_done():
         if not workers or workers[-1].poll() is not None:
-            command = [sys.executable, effect_worker.__file__, cluster.url, path, "32", runtime]
+            command = [*python_with("rewind"), effect_worker.__file__, cluster.url, path, "32", runtime]
             workers.append(stack.enter_context(subprocess.Popen(command)))
             stack.callback(workers[-1].kill)
         return [each.lag for each in store.groups()] == [0]

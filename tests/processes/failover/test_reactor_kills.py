@@ -19,7 +19,8 @@ from rewind_node.testing import MemoryCluster
 pytestmark = pytest.mark.processes
 
 SEEDS = scaled(1)
-SPAWN = multiprocessing.get_context("spawn")
+FORKED = multiprocessing.get_context("forkserver")
+FORKED.set_forkserver_preload(["rewind.app"])
 ITEMS = ["pen", "ink", "nib"]
 
 
@@ -34,7 +35,7 @@ class Shop:
         self.effects = defaultdict(list)  # for each item and order: the types, with the versions of their causes
 
     def start(self, *, is_async):
-        process = SPAWN.Process(target=run_reactor, args=(self.cluster.url, is_async, self.plant))
+        process = FORKED.Process(target=run_reactor, args=(self.cluster.url, is_async, self.plant))
         process.start()
         self.stack.callback(process.join)
         self.stack.callback(process.kill)

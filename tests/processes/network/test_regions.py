@@ -1,9 +1,8 @@
 """The label `lead=no` on real nodes in three regions."""
 
-import sys
-
 import pytest
 from chaos.distance import distances
+from fork_server import python_with
 from real_nodes.named_site import REGIONS_MS, append_to_all, in_namespaces
 from waiting import until
 
@@ -18,7 +17,7 @@ IMPATIENT = (
 
 def label_distant_nodes(site):
     for node in site.nodes:
-        site.cluster.use(node, [sys.executable, "-P", "-c", IMPATIENT])
+        site.cluster.use(node, [*python_with("rewind_node"), "-c", IMPATIENT])
         node.flags = "--label", f"zone=zone-{node.name}", "--leader-zones", "zone-n1"
 
 

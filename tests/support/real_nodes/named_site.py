@@ -12,6 +12,7 @@ from typing import Any
 from chaos.faults.network_faults import Cut
 from chaos.named import APPLICATION, NamedCluster, named_cluster
 from chaos.nodes import ChaosNode
+from fork_server import forked_programs
 from waiting import until
 
 import rewind
@@ -99,7 +100,8 @@ def in_namespaces(**shape: int) -> Callable[[Callable[[Site], None]], Callable[[
         def test(tmp_path: Path) -> None:
             words = "-m", __name__, scenario.__code__.co_filename, scenario.__name__, str(tmp_path)
             paths = os.pathsep.join(filter(None, (str(SUPPORT), os.environ.get("PYTHONPATH"))))
-            options = {"env": os.environ | {"PYTHONPATH": paths}, "timeout": TEST_S, "text": True}
+            variables = {"PYTHONPATH": paths, "PYTHONFAULTHANDLER": "1"}  # as the nodes get, so that they are forked
+            options = {"env": os.environ | variables, "timeout": TEST_S, "text": True}
             done = subprocess.run([sys.executable, *words], capture_output=True, check=False, **options)
             assert done.returncode == 0, done.stdout + done.stderr
 
@@ -112,5 +114,5 @@ def in_namespaces(**shape: int) -> Callable[[Callable[[Site], None]], Callable[[
 if __name__ == "__main__":
     file, name, directory = sys.argv[1:]
     found = runpy.run_path(file)[name]
-    with named_cluster(Path(directory), **found.shape) as made:
+    with named_cluster(Path(directory), **found.shape) as made, forked_programs("rewind_node"):
         found.scenario(Site(made))

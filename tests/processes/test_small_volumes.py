@@ -286,7 +286,7 @@ def test_a_node_without_a_free_byte_stores_changes_of_the_map_only_while_votes_s
         before = control.applied
 
         for _ in range(120):
-            leader.change(lambda: [SettingChange("copy-share", "10%")] * 1000, lambda *_: None)
+            leader.change(lambda: [SettingChange("copy-share", f"{10:<2000}%")] * 10, lambda *_: None)
             run.cluster.turns(20)
 
         assert before < control.applied < leader.applied

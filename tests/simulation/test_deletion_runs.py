@@ -491,10 +491,18 @@ LARGE_MUTATIONS = {
 }
 
 
+@pytest.fixture
+def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give up calls sooner, because a planted bug makes a read go on for ever."""
+    monkeypatch.setattr("simulator.verdict.CALLS_END_US", 10_000_000)
+
+
+@pytest.mark.usefixtures("impatient")
 def test_the_plan_with_large_appends_is_clean() -> None:
     assert not run(large_plan()).findings
 
 
+@pytest.mark.usefixtures("impatient")
 @pytest.mark.parametrize("name", LARGE_MUTATIONS)
 def test_a_planted_bug_about_large_appends_is_found(name: str) -> None:
     with planted(Plant(name, "", "", 0, (), (LARGE_MUTATIONS[name],))):

@@ -38,5 +38,5 @@ def test_a_test_runs_after_any_change_to_its_paths(tmp_path, monkeypatch, change
     monkeypatch.setattr(covered_paths, "has_changed", has_changed.__wrapped__)
     monkeypatch.setenv("CHECKOUT", str(tmp_path))
 
-    assert is_unchanged(tmp_path / "tests/processes/clients/test_locust.py") == is_left_out
-    assert not is_unchanged(tmp_path / "tests/processes/test_chaos.py")
+    assert is_unchanged.__wrapped__(tmp_path / "tests/processes/clients/test_locust.py") == is_left_out
+    assert not is_unchanged.__wrapped__(tmp_path / "tests/processes/test_chaos.py")

@@ -45,6 +45,11 @@ TESTS = {  # These are files or folders of the tiers `slow` and `root`.
         "cluster/rewind_cluster/fast",
         "node/rewind_node/storage/engine/lmdb_reader.py",
     ),
+    "tests/node/maintenance/test_throttle.py": (
+        *(f"node/rewind_node/{name}.py" for name in ("maintenance/pacing", "maintenance/throttle", "state/catch_up")),
+        *("cluster/rewind_cluster/raft/leadership.py", "node/rewind_node/partition/applied"),
+        *("node/rewind_node/storage/log/dropping.py", *PLACEMENT),
+    ),
     "tests/node/storage/index": ("node/rewind_node/storage/index", "cluster/rewind_cluster/fast"),
     "tests/platforms": SYSTEM,
     "tests/processes/clients/test_eventsourcing_processes.py": EVENTSOURCING,
@@ -88,6 +93,7 @@ def has_changed(*paths: str) -> bool:
     return any(answer.returncode or answer.stdout for answer in answers)
 
 
+@cache
 def is_unchanged(test_file: Path) -> bool:
     """Return whether a file of tests is listed here, and covers nothing that has changed."""
     listed = (tests for tests in TESTS if test_file.is_relative_to(ROOT / tests))

@@ -47,13 +47,16 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Reset inherited settings that would change the programs under test.
 
-    These are the `REWIND_` variables, and the ignored SIGINT that a shell passes to its background jobs.
+    These are the `REWIND_` variables, the ignored SIGINT that a shell passes to its background jobs, and the allocator
+    that CI gives its workers.
     """
     for name in [name for name in os.environ if name.startswith("REWIND_")]:
         del os.environ[name]
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if hasattr(config, "workerinput"):
+        for name in [name for name in os.environ if name.startswith(("PYTHONMALLOC", "MIMALLOC_"))]:
+            del os.environ[name]
         _leave_the_shared_network()
         gc.set_threshold(0)  # until the tests are collected
 
@@ -116,11 +119,10 @@ def fresh_memory(request: pytest.FixtureRequest, default_partitions: int) -> Ite
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """In the quick tier, do not import files that have no quick test: the libraries that they need may be missing."""
-    is_test_file = collection_path.match("test_*.py")
-    return (
-        config.option.markexpr == QUICK_TIER and is_test_file and share_of(collection_path) is Share.NOTHING
-    ) or None
+    """Do not import a file without quick tests if none of it runs. The libraries that it needs may be missing."""
+    if not collection_path.match("test_*.py") or share_of(collection_path) is not Share.NOTHING:
+        return None
+    return config.option.markexpr == QUICK_TIER or (config.option.changed and is_unchanged(collection_path)) or None
 
 
 def pytest_itemcollected(item: pytest.Function) -> None:

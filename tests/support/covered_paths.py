@@ -16,6 +16,7 @@ ROOT = Path(__file__).parents[2]
 GATEWAY = ("client/rewind/gateway", "client/rewind/formats", "tests/support/gateways")
 BENCH = ("client/rewind/bench", "client/rewind/cli/bench.py")
 EVENTSOURCING = ("client/rewind/eventsourcing",)
+SQL = ("client/rewind/cli/sql", "client/rewind/arrow.py")
 PLACEMENT = ("cluster/rewind_cluster/planning", "node/rewind_node/placement")
 # The code that waits, handles signals, or uses sockets, threads and files in a way that differs between systems.
 SYSTEM = (
@@ -36,7 +37,8 @@ STEPS = {
 TESTS = {  # These are files or folders of the tiers `slow` and `root`.
     "tests/client/bench": BENCH,
     "tests/client/cli/moving": ("client/rewind/cli/moving", "client/rewind/formats"),
-    "tests/client/cli/sql": ("client/rewind/cli/sql", "client/rewind/arrow.py", "docs/develop/sql.md"),
+    "tests/client/cli/sql": SQL,
+    "tests/client/cli/sql/test_guide.py": (*SQL, "docs/develop/sql.md"),
     "tests/client/engine": ("client/rewind/engine", "cluster/rewind_cluster/util"),
     "tests/client/eventsourcing": EVENTSOURCING,
     "tests/client/gateway": (*GATEWAY, "docs/develop/http.md", "docs/operate/gateway.md"),
@@ -96,8 +98,8 @@ def has_changed(*paths: str) -> bool:
 @cache
 def is_unchanged(test_file: Path) -> bool:
     """Return whether a file of tests is listed here, and covers nothing that has changed."""
-    listed = (tests for tests in TESTS if test_file.is_relative_to(ROOT / tests))
-    return any(not has_changed(tests, *TESTS[tests]) for tests in listed)
+    listed = [tests for tests in TESTS if test_file.is_relative_to(ROOT / tests)]
+    return bool(listed) and not any(has_changed(tests, *TESTS[tests]) for tests in listed)
 
 
 if __name__ == "__main__":

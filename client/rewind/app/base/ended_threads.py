@@ -51,7 +51,8 @@ async def anchored[T](call: Awaitable[T]) -> T:
     """Await the application's code, in a job that catches its errors. Such an error keeps the thread's anchor alive.
 
     The code must run within `call`, also a plain function: `anchored(resolve(function()))` would run it too early. A
-    job that has caught such an error must return True, for which the pool ends its thread and calls `add_current`.
+    job that has caught such an error must return True, for which `pools` ends its thread and calls `add_current`. Like
+    all code that catches the application's errors, the job must first call `raise_if_interrupt`.
     """
     _anchor = ANCHOR.get()  # An error's traceback refers to this frame, and so to this variable.
     return await call

@@ -25,6 +25,7 @@ from rewind_node.tools.local.parent_death import dying_with_this_process
 POLL_S = 0.1
 LEFT_SHARES = (0.5, 0.5, 0.1, 0.0)  # of the reserve
 EXIT_S = 1.5  # for a node that hit the failure to exit, and for the harness to notice
+DETACH_S = 10.0  # for strace to end
 SYNC_DELAY_US = 300_000
 NTH_SYNC = (1, 40)
 FLIPS = (1, 12)
@@ -155,8 +156,13 @@ def _inject(
         yield seconds
         for tracer in tracers:
             tracer.send_signal(SIGTERM)  # strace detaches from the node
-        while any(tracer.poll() is None for tracer in tracers):
+        detached_s = time.monotonic() + DETACH_S
+        while any(tracer.poll() is None for tracer in tracers) and time.monotonic() < detached_s:
             yield POLL_S
+        for tracer in tracers:
+            if tracer.poll() is None:
+                world.note("strace has not ended, and is killed")
+                tracer.kill()  # The kernel then detaches it.
     yield from withdraw_excuses(running, excuses)
     world.note(f"fdatasync of {names(running)} works again")
 

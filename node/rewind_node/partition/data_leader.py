@@ -144,10 +144,11 @@ class DataLeader(Leader):
         return may_log
 
     def end_deleted_contexts(self, contexts: list[int]) -> bool:
-        """Queue the watermarks that expire all events of deleted contexts, and return whether records are queued."""
+        """Queue the watermarks that expire all events of deleted contexts, and return whether any is new."""
         self._replica.request_turn()
+        queued = self.appender.final_watermarks_queued
         is_queued = self.may_log and self._replica.guard(self.appender.end_deleted_contexts, contexts)
-        return is_queued and self.appender.has_proposals
+        return is_queued and self.appender.final_watermarks_queued > queued
 
     def request_snapshot(self) -> None:
         """Request a snapshot if deletions await compaction and the pause is over. May raise `DamagedError`."""

@@ -77,7 +77,8 @@ def main(sync_ms: float, round_trip_ms: float, program: str, options: tuple[str,
             variables = os.environ | slow_syncs(folder, sync_ms) | {IMITATION: f"{sync_ms:g}/{round_trip_ms:g}"}
             with (
                 distant_loopback(folder, round_trip_ms),
-                subprocess.Popen([sys.executable, program, *options], env=variables) as process,
+                # In its own session it gets only our signal. A second one would interrupt its cleaning up.
+                subprocess.Popen([sys.executable, program, *options], env=variables, start_new_session=True) as process,
             ):
                 try:
                     process.wait()

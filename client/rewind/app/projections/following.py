@@ -24,7 +24,7 @@ IdleWork = Callable[[], Awaitable[bool]]
 
 
 class Intake(Enum):
-    """What the backlog has after a poll."""
+    """The state of the backlog after a poll."""
 
     FULL = auto()  # as many events as it takes, so more may be waiting in the subscription
     PARTIAL = auto()  # all that has arrived, but further events of the last append may still come
